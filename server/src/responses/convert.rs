@@ -149,7 +149,8 @@ pub fn revoke_command(request: v1::RevokeRequest) -> Checked<Command> {
 /// Converts a renewal. Ignores fields that the cluster's state machine version (`rules`) does not
 /// support, as older releases do.
 pub fn renew_command(request: v1::RenewRequest, rules: u32) -> Checked<Command> {
-    let (owner, name) = (owner(&request.client_id)?, name(&request.resource_id)?);
+    let owner = owner(&request.client_id)?;
+    let name = name(&request.resource_id)?;
     let ttl = ttl(request.ttl_seconds, request.ttl_ms)?;
     let at_least = match request.at_least_ms {
         0 => None,

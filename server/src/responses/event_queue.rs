@@ -174,7 +174,9 @@ impl EventQueue {
             QueuedEvent::Resumed(resumed) if resumed.session() == session => Some(resumed),
             _ => None,
         });
-        waiting.map(|resumed| resumed.begin_again(key)).is_some()
+        let Some(resumed) = waiting else { return false };
+        resumed.begin_again(key);
+        true
     }
 
     /// Drops the unsent parts of a resume response, because the session has ended or moved to

@@ -35,7 +35,9 @@ impl ResumedSession {
 
     /// Restarts from the first part, as the response to a later resume.
     pub fn begin_again(&mut self, key: u64) {
-        (self.key, self.sent, self.over) = (key, 0, false);
+        self.key = key;
+        self.sent = 0;
+        self.over = false;
     }
 }
 

@@ -35,10 +35,11 @@ impl StreamEvent {
 
     /// An upper bound on the encoded length. Takes constant time.
     pub fn encoded_len_max(&self) -> usize {
+        let entries = self.metadata.len();
+        let bytes = self.metadata.byte_count() as usize;
         // Each protobuf map entry adds 6 bytes: three tags and three lengths. `bytes / 32` covers
         // lengths of 128 or more, which take a second byte. The last 8 bytes allow for longer
         // length prefixes in the enclosing messages.
-        let (entries, bytes) = (self.metadata.len(), self.metadata.byte_count() as usize);
         let metadata = if entries == 0 { 0 } else { bytes + 6 * entries + bytes / 32 + 8 };
         self.event.encoded_len() + metadata
     }

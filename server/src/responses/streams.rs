@@ -175,8 +175,10 @@ impl Streams {
     pub fn join_resume_group(&self, now: Instant) -> Option<Instant> {
         let mut state = self.0.lock();
         state.resume_group_at.take_if(|at| *at <= now);
-        let is_large = state.streams.len() >= SPREAD_STREAMS_MIN;
-        is_large.then(|| *state.resume_group_at.get_or_insert(now + RESUME_LINGER))
+        if state.streams.len() < SPREAD_STREAMS_MIN {
+            return None;
+        }
+        Some(*state.resume_group_at.get_or_insert(now + RESUME_LINGER))
     }
 
     /// Removes a stream. Its sessions stay alive, but no stream receives their events.
@@ -199,12 +201,8 @@ impl Streams {
     /// response serves both resumes.
     pub fn resume(&self, stream: StreamId, session: SessionId, attachment: u64, key: u64) -> bool {
         let mut state = self.0.lock();
-        if state
-            .cancelling
-            .range((session, 0)..=(session, u64::MAX))
-            .next()
-            .is_some_and(|(_, by)| *by != stream)
-        {
+        let first_cancel = state.cancelling.range((session, 0)..=(session, u64::MAX)).next();
+        if first_cancel.is_some_and(|(_, by)| *by != stream) {
             let message = "a cancellation in this session is being committed; retry the resume";
             let error = OpError {
                 retry_after_ms: 50,
@@ -214,19 +212,22 @@ impl Streams {
             return false;
         }
 
-        state.attach(stream, session, attachment, key)
-            && state
-                .streams
-                .get(&stream)
-                .is_some_and(|stream| !stream.queue.resumed_again(session, key))
+        if !state.attach(stream, session, attachment, key) {
+            return false;
+        }
+        state.streams.get(&stream).is_some_and(|stream| !stream.queue.resumed_again(session, key))
     }
 
     /// Records a `Cancel` before it is submitted. Returns whether the record is new, in which case
     /// the caller must remove it if the submission fails.
     pub(crate) fn note_cancel(&self, stream: StreamId, session: SessionId, ticket: u64) -> bool {
         let mut state = self.0.lock();
-        state.attached.get(&session).is_some_and(|attached| attached.stream == stream)
-            && state.cancelling.insert((session, ticket), stream).is_none()
+        let is_attached =
+            state.attached.get(&session).is_some_and(|attached| attached.stream == stream);
+        if !is_attached {
+            return false;
+        }
+        state.cancelling.insert((session, ticket), stream).is_none()
     }
 
     /// Undoes [`note_cancel`](Self::note_cancel).
