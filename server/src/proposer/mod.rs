@@ -366,10 +366,9 @@ impl Proposer {
 
         // A new cluster has no older release to downgrade to, so it upgrades its state machine
         // version immediately.
-        raft.machine()
-            .supported_version()
-            .into_iter()
-            .for_each(|rules| self.upgrade_version(rules));
+        if let Some(rules) = raft.machine().supported_version() {
+            self.upgrade_version(rules);
+        }
     }
 }
 

@@ -60,12 +60,15 @@ impl Pipeline {
     /// slowest member is behind.
     pub fn has_room(&self, largest_lag: impl FnOnce() -> u64) -> bool {
         let batches = &self.0;
-        batches.len() < DEPTH_MIN
-            || batches.len() < DEPTH_MAX
-                && batches.iter().map(|batch| batch.commands).sum::<usize>() < COMMANDS_MAX
-                && batches.iter().map(|batch| batch.bytes).sum::<usize>() < BYTES_MAX
-                && batches[0].dt + batches[0].closed.elapsed() < SPAN_MAX
-                && largest_lag() <= MEMBER_LAG_MAX
+        if batches.len() < DEPTH_MIN {
+            return true;
+        }
+
+        batches.len() < DEPTH_MAX
+            && batches.iter().map(|batch| batch.commands).sum::<usize>() < COMMANDS_MAX
+            && batches.iter().map(|batch| batch.bytes).sum::<usize>() < BYTES_MAX
+            && batches[0].dt + batches[0].closed.elapsed() < SPAN_MAX
+            && largest_lag() <= MEMBER_LAG_MAX
     }
 }
 

@@ -111,7 +111,8 @@ impl ProposalQueue {
     /// Whether another command of this class is admitted. The last command may exceed the limit
     /// on bytes.
     pub fn has_room(&self, class: CommandClass) -> bool {
-        let (backlog, max) = (self.backlogs[class as usize], class.backlog_max());
+        let backlog = self.backlogs[class as usize];
+        let max = class.backlog_max();
         let is_shed_early = matches!(class, CommandClass::New | CommandClass::Renewal);
         let is_delayed =
             || self.commands.front().is_some_and(|oldest| oldest.since.elapsed() >= DELAY_MAX);
@@ -215,7 +216,10 @@ impl ProposalQueue {
         }
         front.commands.append(&mut self.commands);
         front.encoded.extend_from_slice(&self.encoded[self.taken_bytes..]);
-        (self.commands, self.encoded, self.taken_bytes) = (front.commands, front.encoded, 0);
+
+        self.commands = front.commands;
+        self.encoded = front.encoded;
+        self.taken_bytes = 0;
         self.backlogs = front.backlogs;
     }
 }

@@ -97,7 +97,8 @@ impl<'a> Term<'a> {
 
     /// Proposes batches until the serving term ends.
     pub async fn serve(mut self) {
-        let (mut leadership, serving) = (self.raft.leadership(), self.serving);
+        let mut leadership = self.raft.leadership();
+        let serving = self.serving;
         tokio::select! {
             biased;
             _ = leadership.wait_for(|now| now.serving != Some(serving)) => {}
@@ -114,7 +115,8 @@ impl<'a> Term<'a> {
         // Results are handled out of order, so that a rejection does not wait behind a batch that
         // cannot commit without a quorum.
         let mut in_flight = FuturesUnordered::new();
-        let (mut tick, mut parked) = (ticker(TICK), ticker(PARKED_RENEWAL));
+        let mut tick = ticker(TICK);
+        let mut parked = ticker(PARKED_RENEWAL);
         let mut parked_number = 0;
 
         loop {
@@ -206,23 +208,35 @@ impl<'a> Term<'a> {
         self.shared.stalls.fetch_add(self.clock.stalls() - stalls, Ordering::Relaxed);
 
         self.stamp = self.stamp.wrapping_add(1);
-        let (commands, bytes) = (taken.origins.len(), taken.content.len());
-        let (closed, dt) = (Instant::now(), Duration::from_millis(dt_ms));
-        self.pipeline.add(BatchInFlight { stamp: self.stamp, commands, bytes, closed, dt });
+        self.pipeline.add(BatchInFlight {
+            stamp: self.stamp,
+            commands: taken.origins.len(),
+            bytes: taken.content.len(),
+            closed: Instant::now(),
+            dt: Duration::from_millis(dt_ms),
+        });
         self.streams.expect(self.stamp, taken.origins);
 
         let dt_ms = if taken.complete { dt_ms } else { 0 };
         // The state machine version must never decrease, and the table does not reflect an upgrade
         // that is still in flight.
         let rules = rules.max(self.shared.rules.load(Ordering::Relaxed));
-        let (stamp, wall_ms) = (self.stamp, self.clock.wall_ms());
-        let head =
-            Batch { rules, stamp, wall_ms, renewals_complete: taken.complete, ..Batch::new(dt_ms) };
+        let head = Batch {
+            rules,
+            stamp: self.stamp,
+            wall_ms: self.clock.wall_ms(),
+            renewals_complete: taken.complete,
+            ..Batch::new(dt_ms)
+        };
         Some(head.seal(&taken.content).into())
     }
 
     fn propose(&self, bytes: Bytes) -> impl Future<Output = Proposed> + use<'a> {
-        let (raft, serving, stamp, began) = (self.raft, self.serving, self.stamp, Instant::now());
+        let raft = self.raft;
+        let serving = self.serving;
+        let stamp = self.stamp;
+        let began = Instant::now();
+
         async move {
             // Disable tokio's cooperative yielding. If a proposal yielded before it reached
             // openraft, the next one could overtake it.

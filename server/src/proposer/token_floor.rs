@@ -70,7 +70,10 @@ pub async fn commit_directly(raft: &RaftHandle, serving: ServingTerm, batch: &Ba
 pub(super) async fn before_serving(raft: &RaftHandle, serving: ServingTerm, floor: Token) -> bool {
     let is_due =
         |table: MidBatchView<'_>| is_pending(table, floor) && table.rules() >= RULES_OF_TOKEN_FLOOR;
-    !raft.machine().read_unsynchronized(is_due) || commit(raft, serving, floor).await
+    if !raft.machine().read_unsynchronized(is_due) {
+        return true;
+    }
+    commit(raft, serving, floor).await
 }
 
 /// If the floor is still pending during a serving term, submits it once the cluster has upgraded to
