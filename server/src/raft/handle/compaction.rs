@@ -21,12 +21,14 @@ const CHECK_EVERY: Duration = Duration::from_millis(500);
 
 /// Runs until Raft stops.
 pub async fn run(raft: &RaftHandle, log_bytes: u64) {
-    let (mut covered, mut has_replaced_damage) = (raft.positions().snapshot, false);
+    let mut covered = raft.positions().snapshot;
+    let mut has_replaced_damage = false;
     loop {
         tokio::time::sleep(CHECK_EVERY).await;
 
         let Some(none_under_way) = raft.machine().transfers().none() else { continue };
-        let (now, is_damaged) = (raft.positions(), raft.machine().store().damage().is_some());
+        let now = raft.positions();
+        let is_damaged = raft.machine().store().damage().is_some();
         if now.snapshot > covered {
             let covered_before = std::mem::replace(&mut covered, now.snapshot);
             // The store reports its own errors, and the log can be purged regardless.

@@ -69,7 +69,8 @@ impl RaftHandle {
         requests: impl Stream<Item = Result<peer::AppendRequest, E>> + Send + 'static,
     ) -> BoxStream<'static, Result<append_reply::Result, E>> {
         let rejected: Arc<OnceLock<E>> = Arc::default();
-        let (this, first_rejected) = (self.clone(), rejected.clone());
+        let this = self.clone();
+        let first_rejected = rejected.clone();
 
         let mut fatal = self.fatal();
         let has_stopped = async move { drop(fatal.wait_for(Option::is_some).await) };
@@ -143,7 +144,7 @@ impl RaftHandle {
         // had caught up with it, so that leader wrote `last_log`.
         let author =
             last_log.map(|last| Vote::new_committed(last.leader_id.term, last.leader_id.node_id));
-        wanted.leadership_transfer_from = author.filter(|_| request.leadership_transfer);
+        wanted.leadership_transfer_from = if request.leadership_transfer { author } else { None };
 
         let voted = match request.pre_vote {
             true => self.raft.pre_vote(wanted).await,
@@ -288,7 +289,8 @@ impl Reception {
         let SnapshotRef { store, info } = &self.snapshot;
         store.finish_snapshot(&info.id).await?;
 
-        let (index, bytes) = (info.last_log.map_or(0, |id| id.index), info.bytes);
+        let index = info.last_log.map_or(0, |id| id.index);
+        let bytes = info.bytes;
         let snapshot =
             Snapshot { meta: codec::snapshot_meta_from_wire(info)?, snapshot: self.snapshot };
         let vote = self.raft.install_snapshot(self.vote, snapshot).await?;

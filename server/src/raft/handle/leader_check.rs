@@ -87,12 +87,8 @@ impl RaftHandle {
         // Drop the leader's lease. openraft does that whenever it is told of a leadership transfer,
         // so fake a transfer from the old leader to itself.
         let vote = Vote::new_committed(term, leader);
-        if self
-            .raft
-            .handle_transfer_leader(TransferLeaderRequest::new(vote, leader, None))
-            .await
-            .is_err()
-        {
+        let transfer = TransferLeaderRequest::new(vote, leader, None);
+        if self.raft.handle_transfer_leader(transfer).await.is_err() {
             return; // Raft has stopped
         }
 

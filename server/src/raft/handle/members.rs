@@ -70,7 +70,10 @@ impl MembershipState {
     /// The index of this membership's log entry, once it is committed. It uniquely identifies
     /// the membership.
     pub fn index(&self) -> Option<u64> {
-        self.at.filter(|_| self.settled).map(|at| at.index)
+        if !self.settled {
+            return None;
+        }
+        self.at.map(|at| at.index)
     }
 }
 
@@ -78,7 +81,8 @@ impl RaftHandle {
     /// The membership that this server uses now, committed or not.
     pub fn membership(&self) -> MembershipState {
         let metrics = self.raft.metrics().borrow_watched().clone();
-        let (now, committed) = (&metrics.membership_config, &metrics.committed_membership_config);
+        let now = &metrics.membership_config;
+        let committed = &metrics.committed_membership_config;
         let configs = now.membership().get_joint_config();
         MembershipState {
             at: *now.log_id(),
@@ -132,7 +136,8 @@ impl RaftHandle {
             if *id == self.me() && membership.members.len() > 1 {
                 // This leader cannot check that the others can reach its new peer address, so leave
                 // that update to the next leader.
-                (now.peer_address, now.boot) = (listed.peer_address.clone(), listed.boot);
+                now.peer_address = listed.peer_address.clone();
+                now.boot = listed.boot;
             }
             (*id, listed, now)
         });

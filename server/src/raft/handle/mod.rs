@@ -287,7 +287,8 @@ impl RaftHandle {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let index = |id: &Option<LogId>| id.map_or(0, |id| id.index);
         let members = metrics.membership_config.membership();
-        let (matched, book) = (metrics.replication.as_ref(), self.addresses.borrow());
+        let matched = metrics.replication.as_ref();
+        let book = self.addresses.borrow();
         Positions {
             last_log: metrics.last_log_index.unwrap_or(0),
             committed: index(&metrics.cluster_committed),
@@ -334,7 +335,8 @@ impl RaftHandle {
     /// Whether this server leads, and no quorum has responded for so long that the other voters may
     /// have elected a new leader.
     pub fn is_quorum_overdue(&self) -> bool {
-        let (me, metrics) = (self.me(), self.raft.metrics());
+        let me = self.me();
+        let metrics = self.raft.metrics();
         let now = metrics.borrow_watched();
         leads(me, &now)
             && quorum_silence(me, &now).is_some_and(|silence| silence > self.election_max)
@@ -393,16 +395,20 @@ async fn follow(
     leadership: watch::Sender<Leadership>,
     fatal: watch::Sender<Option<String>>,
 ) {
-    let (me, mut metrics, mut vote) = (*raft.node_id(), raft.metrics(), raft.watch_vote_progress());
+    let me = *raft.node_id();
+    let mut metrics = raft.metrics();
+    let mut vote = raft.watch_vote_progress();
     loop {
         let (changes_in, is_steady) = {
-            let (now, book) = (metrics.borrow_watched(), addresses.borrow_and_update());
+            let now = metrics.borrow_watched();
+            let book = addresses.borrow_and_update();
             if let Err(reason) = &now.running_state {
                 leadership.send_replace(Leadership { role: "stopped", ..Leadership::default() });
                 fatal.send_replace(Some(reason.to_string()));
                 return;
             }
-            let (leader, serves) = (now.vote.leader_id, may_serve(me, &now, now.last_applied));
+            let leader = now.vote.leader_id;
+            let serves = may_serve(me, &now, now.last_applied);
 
             // The standing matters even before this leader serves, because its first entry may
             // never be committed.
@@ -443,7 +449,7 @@ fn publish(
     lost_quorum: bool,
 ) {
     let members = now.membership_config.membership();
-    let known = now.current_leader.filter(|_| !lost_quorum);
+    let known = if lost_quorum { None } else { now.current_leader };
     let leader = known.and_then(|id| Some((id, newest(book, id, members.get_node(&id)?))));
     let term = now.current_term;
     let role = match now.state {

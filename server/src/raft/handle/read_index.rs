@@ -49,8 +49,8 @@ impl RaftHandle {
 
     /// Waits until a quorum has confirmed `leader` for `read`. That has usually happened already.
     async fn confirmed(&self, leader: LeaderId, read: ReadNumber) -> Result<(), ReadError> {
-        let (mut confirmations, mut metrics) =
-            (self.confirmations.changes(), self.raft.server_metrics());
+        let mut confirmations = self.confirmations.changes();
+        let mut metrics = self.raft.server_metrics();
         loop {
             {
                 // The membership in openraft's metrics can be one change out of date. That is safe,

@@ -239,9 +239,8 @@ fn transfer_readiness(
     // A voter with a better rank may be missing from `targets`: right after an election, it may not
     // have responded yet.
     let may_be_unheard = targets.len() < candidates && ready.rank > LeaderRank::Normal;
-    match has_last_resort
-        && (may_be_unheard || targets.iter().any(|target| target.rank < ready.rank))
-    {
+    let is_outranked = targets.iter().any(|target| target.rank < ready.rank);
+    match has_last_resort && (may_be_unheard || is_outranked) {
         true => TransferReadiness::SecondBest(ready.id),
         false => TransferReadiness::Ready(ready.id),
     }

@@ -150,8 +150,10 @@ impl QuorumContact {
         responses: Responses,
         progress: impl FnOnce(u64) -> Option<CommitProgress>,
     ) -> Standing {
-        let (now, silence_max) = (Instant::now(), self.election_max * ELECTIONS_IN_SILENCE);
-        let (heartbeat_limit, cut_off_limit) = (self.heartbeat_limit(), self.cut_off_limit());
+        let now = Instant::now();
+        let silence_max = self.election_max * ELECTIONS_IN_SILENCE;
+        let heartbeat_limit = self.heartbeat_limit();
+        let cut_off_limit = self.cut_off_limit();
 
         self.leadership.take_if(|known| known.leader != leader);
         let current = self.leadership.get_or_insert(CurrentLeadership {
@@ -167,33 +169,36 @@ impl QuorumContact {
 
         let silence = responses.silence.unwrap_or(now - current.began);
         let silent_in = silence_max.saturating_sub(silence);
-        if std::mem::replace(
-            &mut current.response_due,
-            now + heartbeat_limit.saturating_sub(silence),
-        ) <= now
-        {
+        let is_silent = silent_in.is_zero();
+
+        let was_response_late = current.response_due <= now;
+        current.response_due = now + heartbeat_limit.saturating_sub(silence);
+        if was_response_late {
             self.may_yield_early_at = self.may_yield_early_at.max(now + RECOVERY_TIME);
         }
 
         let progress = progress(current.first_index);
-        if std::mem::replace(&mut current.progress, progress) != progress || progress.is_none() {
-            (current.waits_since, current.yields) = (now, 0);
+        let has_progressed = current.progress != progress;
+        current.progress = progress;
+        if has_progressed || progress.is_none() {
+            current.waits_since = now;
+            current.yields = 0;
         }
 
         // Time without a quorum does not count. That is not this leader's fault, and `heartbeat.rs`
         // already permits an election.
-        if std::mem::replace(&mut current.was_silent, silent_in.is_zero()) || current.was_silent {
+        if current.was_silent || is_silent {
             current.waits_since = current.waits_since.max(now);
         }
+        current.was_silent = is_silent;
 
-        let limit =
-            match responses.is_cut_off && now >= self.may_yield_early_at && current.yields == 0 {
-                true => cut_off_limit,
-                false => {
-                    silence_max.max(STALL_LIMIT_MIN)
-                        * (1 << current.yields.min(STALL_DOUBLINGS_MAX))
-                }
-            };
+        let may_yield_early = now >= self.may_yield_early_at && current.yields == 0;
+        let limit = match responses.is_cut_off && may_yield_early {
+            true => cut_off_limit,
+            false => {
+                silence_max.max(STALL_LIMIT_MIN) * (1 << current.yields.min(STALL_DOUBLINGS_MAX))
+            }
+        };
 
         if now >= current.waits_since + limit {
             tracing::warn!(
@@ -211,14 +216,12 @@ impl QuorumContact {
             false => Some(silent_in.min(current.waits_since + limit - now))
                 .filter(|left| !left.is_zero()),
         };
-        let standing = Standing {
-            is_silent: silent_in.is_zero(),
-            is_stalled: current.yields > 0,
-            is_yielding,
-            changes_in,
-        };
+        let standing =
+            Standing { is_silent, is_stalled: current.yields > 0, is_yielding, changes_in };
 
-        self.losses += u64::from(!standing.may_serve() && !self.lost);
+        if !standing.may_serve() && !self.lost {
+            self.losses += 1;
+        }
         self.lost = !standing.may_serve();
         standing
     }

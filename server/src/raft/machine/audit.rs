@@ -10,7 +10,9 @@ pub(super) fn log_revocations(index: u64, outputs: &[Output]) {
     for output in outputs {
         let Output::Event(Event::Revoked(hold)) = output else { continue };
         let RevokedHold { name, owner, token, ends_in_ms, revocation, .. } = &**hold;
-        let (name, holder, by) = (name.as_str(), owner.as_str(), revocation.by.as_str());
+        let name = name.as_str();
+        let holder = owner.as_str();
+        let by = revocation.by.as_str();
         let reason = revocation.reason.as_ref().map(|reason| reason.as_str());
         tracing::warn!(
             target: AUDIT, name, token = token.get(), holder, by, reason, ends_in_ms, index,
@@ -25,9 +27,11 @@ pub(super) fn log_revocations(index: u64, outputs: &[Output]) {
 /// an early run is audited like a revocation.
 pub(super) fn log_early_runs(index: u64, early_runs: &[EarlyRun]) {
     for early in early_runs {
-        let (name, holder, by) =
-            (early.name.as_str(), early.mark_owner.as_str(), early.owner.as_str());
-        let (min_gap_ms, new_min_gap_ms) = (early.mark_run.min_gap_ms, early.run.min_gap_ms);
+        let name = early.name.as_str();
+        let holder = early.mark_owner.as_str();
+        let by = early.owner.as_str();
+        let min_gap_ms = early.mark_run.min_gap_ms;
+        let new_min_gap_ms = early.run.min_gap_ms;
         tracing::warn!(
             target: AUDIT, name, token = early.token.get(), holder, by,
             min_gap_ms, new_min_gap_ms, index,

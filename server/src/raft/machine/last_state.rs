@@ -136,11 +136,8 @@ impl LastState {
             .find(|(other, _)| *other == name)
             .map(|(_, value)| *value);
         let values = self.changed_limits().get(name).copied().zip(default);
-        values.is_some_and(
-            |(value, default)| {
-                if name.ends_with("_min") { value > default } else { value < default }
-            },
-        )
+        let Some((value, default)) = values else { return false };
+        if name.ends_with("_min") { value > default } else { value < default }
     }
 
     /// The last fencing token.
@@ -156,7 +153,8 @@ impl LastState {
     /// The limits that differ from their defaults.
     pub fn changed_limits(&self) -> BTreeMap<&'static str, u64> {
         let limits = self.table(|table| table.settings().map(|now| now.limits.clone()));
-        let (mut now, mut standard) = (limits.unwrap_or_else(Limits::standard), Limits::standard());
+        let mut now = limits.unwrap_or_else(Limits::standard);
+        let mut standard = Limits::standard();
         let pairs = now.by_name().into_iter().zip(standard.by_name());
         pairs
             .filter(|((_, now), (_, standard))| now != standard)

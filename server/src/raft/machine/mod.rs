@@ -369,14 +369,15 @@ impl Machine {
         })?;
         self.check_version(batch.rules)?;
 
-        let (stamp, wall_ms) = (batch.stamp, batch.wall_ms);
+        let stamp = batch.stamp;
+        let wall_ms = batch.wall_ms;
         // The lock history records new entries. It also records those that were committed while
         // this server was down, provided that they carry the leader's timestamp.
         let is_recorded = self.is_committed_since_start(id.index)
             || (wall_ms > 0 && id.index > self.0.logged_before);
         let awaited = self.0.streams.expects(stamp);
-        let (budget, mut yields) =
-            if awaited { (STEP_BUDGET, false) } else { (STEP_BUDGET_UNAWAITED, true) };
+        let budget = if awaited { STEP_BUDGET } else { STEP_BUDGET_UNAWAITED };
+        let mut yields = !awaited;
 
         // Each command has one outcome; events are few.
         let mut outputs: Vec<Output> = Vec::with_capacity(batch.commands.len());
@@ -406,9 +407,8 @@ impl Machine {
                     // Grants are counted by how far the fencing token advanced. Skip a cluster's
                     // first batch, which only initializes it.
                     if awaited && token_before > 0 {
-                        self.0
-                            .activity
-                            .add(state.table.last_token().get() - token_before, &outputs);
+                        let grants = state.table.last_token().get() - token_before;
+                        self.0.activity.add(grants, &outputs);
                     }
 
                     let revoked_marks = revoked_marks(&outputs);
@@ -425,7 +425,8 @@ impl Machine {
                     );
 
                     let tokens = (token_before, state.table.last_token().get());
-                    let (now, ended) = (state.table.now(), state.table.take_ended());
+                    let now = state.table.now();
+                    let ended = state.table.take_ended();
                     break AppliedBatch { wall_ms, now, tokens, ended, revoked_marks, is_recorded };
                 }
             }
@@ -459,7 +460,8 @@ impl RaftStateMachine<Types> for Machine {
     {
         let mut deferred = DeferredBatches::new(self.log());
         while let Some((entry, responder)) = entries.try_next().await? {
-            let (id, began) = (entry.log_id, Instant::now());
+            let id = entry.log_id;
+            let began = Instant::now();
             let batch = match entry.payload {
                 Payload::Blank => None,
                 Payload::Normal(batch) => {
@@ -485,7 +487,9 @@ impl RaftStateMachine<Types> for Machine {
 
                 let fingerprint = state.table.fingerprint();
                 if let Some(witness) = self.witness() {
-                    let (index, term, leader) = (id.index, id.leader_id.term, id.leader_id.node_id);
+                    let index = id.index;
+                    let term = id.leader_id.term;
+                    let leader = id.leader_id.node_id;
                     witness.applied(&Applied {
                         index,
                         term,
@@ -535,7 +539,8 @@ impl RaftStateMachine<Types> for Machine {
         meta: &SnapshotMeta,
         snapshot: SnapshotRef,
     ) -> io::Result<()> {
-        let (store, info) = (self.store(), &snapshot.info);
+        let store = self.store();
+        let info = &snapshot.info;
         if !snapshot.store.is(store) {
             snapshot::copy_into(store, &snapshot).await?;
         }
@@ -578,7 +583,9 @@ impl RaftStateMachine<Types> for Machine {
         state.membership = meta.last_membership.clone();
         state.bytes_since_snapshot = 0;
 
-        if let (Some(witness), Some(last)) = (self.witness(), meta.last_log_id) {
+        if let Some(witness) = self.witness()
+            && let Some(last) = meta.last_log_id
+        {
             witness.installed(last.index, state.table.fingerprint());
         }
         self.0.marks.forget_own();

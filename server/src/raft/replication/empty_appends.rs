@@ -48,8 +48,8 @@ where
 
             // A new leader probes with a stream of one request, and replicates only after that
             // stream has closed.
-            let last_sent =
-                next.entries.last().filter(|_| number > 0).map(|entry| entry.log_id.index);
+            let last_entry = if number > 0 { next.entries.last() } else { None };
+            let last_sent = last_entry.map(|entry| entry.log_id.index);
             Some((next, (requests, log, last_sent)))
         },
     )

@@ -65,7 +65,8 @@ pub struct NetworkFactory {
 
 impl NetworkFactory {
     fn network(&self, lane: Lane, target: u64, node: &Member) -> PeerNetwork {
-        let (listed, address) = (node.clone(), String::new());
+        let listed = node.clone();
+        let address = String::new();
         PeerNetwork { factory: self.clone(), lane, target, listed, address, retry_guard: None }
     }
 }
@@ -163,12 +164,8 @@ impl PeerNetwork {
     where
         F: Future<Output = Result<tonic::Response<R>, tonic::Status>>,
     {
-        match self
-            .links()
-            .links
-            .call(lane, &self.address, limit.max(RESPONSE_LIMIT_MIN), call)
-            .await
-        {
+        let limit = limit.max(RESPONSE_LIMIT_MIN);
+        match self.links().links.call(lane, &self.address, limit, call).await {
             Ok(reply) => Ok(reply),
             Err(error) => Err(self.rpc_error(error, action).await),
         }
@@ -180,7 +177,8 @@ impl PeerNetwork {
         self.links().stop_if_storage_is_stale(self.target, &error).await;
         match error {
             PeerCallError::Timeout { limit: timeout, .. } => {
-                let (id, target) = (self.links().identity().me, self.target);
+                let id = self.links().identity().me;
+                let target = self.target;
                 RPCError::Timeout(Timeout { action, id, target, timeout })
             }
             other => RPCError::Unreachable(Unreachable::new(&other)),
@@ -236,7 +234,8 @@ impl PeerNetwork {
         }
 
         self.look_up();
-        let (ours, prev) = (rpc.vote, rpc.prev_log_id);
+        let ours = rpc.vote;
+        let prev = rpc.prev_log_id;
         let floor = self.factory.acknowledged.by(self.target, ours);
         let read = self.factory.confirmations.newest_read();
         let request = append_request(self.envelope(), rpc, self.factory.machine.marks().newest());
@@ -266,14 +265,15 @@ impl PeerNetwork {
     ) -> RpcResult<Replies<'_>> {
         self.look_up();
         let floor = self.factory.acknowledged.by(self.target, ours);
-        let (envelope, marks) = (self.envelope(), self.factory.machine.marks().clone());
+        let envelope = self.envelope();
+        let marks = self.factory.machine.marks().clone();
         let confirmations = self.factory.confirmations.clone();
 
         let pending = PendingAppends::default();
         let sent = pending.clone();
 
-        let (store, heartbeats) =
-            (self.factory.machine.store().clone(), self.factory.heartbeats.clone());
+        let store = self.factory.machine.store().clone();
+        let heartbeats = self.factory.heartbeats.clone();
         let must_fail = sent.clone();
         let requests = requests.take_while(move |rpc| {
             // openraft sends no entries after a failed read, and would keep trying. That would
@@ -301,7 +301,8 @@ impl PeerNetwork {
             let replies = peer.client.append(requests).await?;
             Ok::<_, tonic::Status>(replies.map(|replies| (peer, replies)))
         };
-        let (lane, limit) = (self.lane, self.factory.append_limit);
+        let lane = self.lane;
+        let limit = self.factory.append_limit;
         let (peer, replies) = self.call(lane, RPCTypes::AppendEntries, limit, call).await?;
 
         Ok(Replies {
@@ -384,8 +385,9 @@ impl NetVote<Types> for PeerNetwork {
         option: RPCOption,
     ) -> RpcResult<VoteResponse<Types>> {
         let mut response = self.ask_for_vote(rpc, option.hard_ttl(), true).await?;
-        response.vote_granted &=
-            !self.factory.machine.pre_vote_pause().is_active(self.factory.ranks.disk().fsync);
+        if self.factory.machine.pre_vote_pause().is_active(self.factory.ranks.disk().fsync) {
+            response.vote_granted = false;
+        }
         Ok(response)
     }
 }
@@ -401,10 +403,12 @@ impl NetSnapshot<Types> for PeerNetwork {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         self.look_up();
-        let (links, address) = (&self.factory.links, &self.address);
+        let links = &self.factory.links;
+        let address = &self.address;
         let stored =
             |chunks| _ = lock(&self.factory.acknowledged.chunks).insert(self.target, chunks);
-        let (snapshot, transfers) = (snapshot.snapshot, self.factory.machine.transfers());
+        let snapshot = snapshot.snapshot;
+        let transfers = self.factory.machine.transfers();
 
         let transfer = async {
             let sent =
@@ -445,7 +449,8 @@ impl NetTransferLeader<Types> for PeerNetwork {
         option: RPCOption,
     ) -> RpcResult<TransferLeaderResponse<Types>> {
         self.look_up();
-        let (from, last_log) = (*req.from_leader(), req.last_log_id().copied());
+        let from = *req.from_leader();
+        let last_log = req.last_log_id().copied();
         let request = peer::TransferRequest {
             envelope: self.envelope(),
             from_leader: Some(codec::vote(from)),
@@ -510,7 +515,9 @@ struct Replies<'s> {
 impl Replies<'_> {
     async fn next(mut self) -> RpcResult<Option<(AppendResult<Types>, Self)>> {
         let network = self.network;
-        let (links, lane, address) = (&network.links().links, network.lane, &network.address);
+        let links = &network.links().links;
+        let lane = network.lane;
+        let address = &network.address;
         let limit = network.factory.append_limit;
         let reply = tokio::select! {
             biased;
@@ -551,7 +558,8 @@ struct LentStream<T> {
 /// Returns an owner of `stream`, and a stream of the same items. Dropping the owner drops `stream`
 /// immediately, even if the returned stream is never polled again, and ends the returned stream.
 fn lend<T>(stream: BoxStream<'static, T>) -> (LentStream<T>, impl Stream<Item = T>) {
-    let (stream, (wake, dropped)) = (Arc::new(Mutex::new(stream)), oneshot::channel());
+    let stream = Arc::new(Mutex::new(stream));
+    let (wake, dropped) = oneshot::channel();
     let borrowed = Arc::downgrade(&stream);
     let items = stream::poll_fn(move |context| {
         borrowed

@@ -121,7 +121,8 @@ pub async fn send(
     let replies = peer.client.snapshot(ReceiverStream::new(outgoing));
     let mut replies = within(address, replies).await?.map_err(failed)?.into_inner();
 
-    let (mut next_to_send, mut under_way) = (None, None);
+    let mut next_to_send = None;
+    let mut under_way = None;
     loop {
         let reply = within(address, replies.message()).await?.map_err(failed)?;
         let reply = reply
@@ -145,7 +146,8 @@ pub async fn send(
             let code = if is_current { Code::DataLoss } else { Code::NotFound };
             let data = data.map_err(|error| failed(Status::new(code, error.to_string())))?;
 
-            let (envelope, crc) = (envelope.clone(), crc32c::crc32c(&data));
+            let envelope = envelope.clone();
+            let crc = crc32c::crc32c(&data);
             let request =
                 peer::SnapshotRequest { envelope, chunk: *next, data, crc, ..Default::default() };
             if requests.send(request).await.is_err() {
