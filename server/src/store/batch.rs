@@ -245,9 +245,8 @@ impl<F: FileOps> Core<F> {
     pub(super) fn idle(&mut self) {
         let done =
             self.begin().and_then(|()| self.file.idle(&self.db)).and_then(|()| self.commit());
-        if let Err(cause) =
-            done.or_else(|cause| self.contain(cause)).and_then(|()| self.checkpoint_if_due())
-        {
+        let contained = done.or_else(|cause| self.contain(cause));
+        if let Err(cause) = contained.and_then(|()| self.checkpoint_if_due()) {
             self.fail(cause);
         }
     }

@@ -77,7 +77,9 @@ impl Store {
     /// Stops the store if damage keeps it from freeing disk space.
     pub(crate) fn stop_if_damage_is_permanent(&self) {
         let is_permanent = lock(&self.inner.damage.0).is_permanent;
-        if let Some(cause) = self.damage().filter(|_| is_permanent) {
+        if let Some(cause) = self.damage()
+            && is_permanent
+        {
             self.inner.poison.set(cause);
         }
     }

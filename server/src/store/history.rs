@@ -82,7 +82,8 @@ impl HistoryFile {
         let path = dir.join(FILE);
         let queue = Arc::<Queue>::default();
 
-        let (file, jobs) = (path.clone(), queue.clone());
+        let file = path.clone();
+        let jobs = queue.clone();
         let write = move || jobs.run(&file, bytes_max, now_ms);
         let thread = std::thread::Builder::new().name("history".to_owned()).spawn(write);
         let thread = thread.inspect_err(
@@ -106,7 +107,9 @@ impl HistoryFile {
                 left_out += 1;
                 continue;
             }
-            queued.short += usize::from(is_short);
+            if is_short {
+                queued.short += 1;
+            }
             queued.next.holds.push(hold);
         }
 
@@ -169,9 +172,13 @@ impl HistoryFile {
 
         // Read the queue before the file, so that a hold which is written in between is not missed.
         let mut queued = lock(&self.queue.state);
-        let (mut holds, mut gaps) = (newest(&queued.next), queued.next.gaps.clone());
-        let (writing, has_started) = (queued.writing.clone(), queued.has_started);
-        queued.is_asked |= !holds.is_empty();
+        let mut holds = newest(&queued.next);
+        let mut gaps = queued.next.gaps.clone();
+        let writing = queued.writing.clone();
+        let has_started = queued.has_started;
+        if !holds.is_empty() {
+            queued.is_asked = true;
+        }
         drop(queued);
         self.queue.wake.notify_all();
 
@@ -201,7 +208,7 @@ impl Queue {
     /// the Raft log's writer. If it were preempted while holding one, Raft commits could wait for
     /// hundreds of milliseconds on a busy machine.
     fn run(&self, path: &Path, bytes_max: u64, now_ms: impl Fn() -> i64) {
-        let (mut writer, mut turns, warnings) = (None, 0, LogThrottle::new(LOG_EVERY));
+        let warnings = LogThrottle::new(LOG_EVERY);
         let report = |error: rusqlite::Error| {
             self.failures.fetch_add(1, Ordering::Relaxed);
             if warnings.pass().is_some() {
@@ -213,11 +220,15 @@ impl Queue {
             }
         };
 
+        let mut writer = None;
+        let mut turns = 0;
         let mut written_ms = None;
         loop {
             if writer.is_none() || turns % CHECK_EVERY == 0 {
                 // Recreate the file if it was deleted.
-                writer = writer.filter(|_| path.exists());
+                if writer.is_some() && !path.exists() {
+                    writer = None;
+                }
                 writer = writer.or_else(|| {
                     HistoryWriter::open_or_replace(path, bytes_max, &now_ms).map_err(&report).ok()
                 });
@@ -263,7 +274,8 @@ impl Queue {
         let mut queued =
             waited.map_or_else(|poisoned| poisoned.into_inner().0, |(queued, _)| queued);
 
-        (queued.short, queued.is_asked) = (0, false);
+        queued.short = 0;
+        queued.is_asked = false;
         let next = HistoryUpdate { seen_ms: queued.next.seen_ms, ..Default::default() };
         queued.writing = Arc::new(std::mem::replace(&mut queued.next, next));
         (queued.writing.clone(), queued.is_over)

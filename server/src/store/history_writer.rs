@@ -124,7 +124,8 @@ impl HistoryWriter {
     }
 
     fn begin_part(&mut self, now_ms: i64) -> rusqlite::Result<()> {
-        (self.part, self.part_bytes) = (self.part + 1, 0);
+        self.part += 1;
+        self.part_bytes = 0;
         self.db.execute_batch(&format!(
             "CREATE TABLE hold{}(name TEXT, to_ms INTEGER, token INTEGER, from_ms INTEGER, waited_ms INTEGER, owner TEXT, how INTEGER,
                                  by_whom TEXT, reason TEXT, PRIMARY KEY (name, to_ms, token)) WITHOUT ROWID;",
@@ -132,7 +133,9 @@ impl HistoryWriter {
         ))?;
 
         for class in HoldClass::ALL {
-            let (part, index, condition) = (self.part, class.index(self.part), class.condition());
+            let part = self.part;
+            let index = class.index(self.part);
+            let condition = class.condition();
             self.db.execute_batch(&format!(
                 "CREATE INDEX {index} ON hold{part}(to_ms, token, from_ms) WHERE {condition}"
             ))?;
@@ -214,8 +217,8 @@ impl HistoryWriter {
                 self.db.query_row("SELECT min(number), sum(bytes) FROM part", [], |row| {
                     Ok((row.get(0)?, row.get(1)?))
                 })?;
-            if bytes.cast_unsigned() <= self.bytes_max / PARTS * (PARTS - 1) || oldest == self.part
-            {
+            let has_room = bytes.cast_unsigned() <= self.bytes_max / PARTS * (PARTS - 1);
+            if has_room || oldest == self.part {
                 return Ok(());
             }
 

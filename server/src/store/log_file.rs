@@ -67,7 +67,9 @@ impl LogFile {
     }
 
     fn append(&mut self, db: &Connection, rows: &[(u64, Bytes)]) -> Result<(), StoreError> {
-        if let (None, Some((first, _))) = (self.begin, rows.first()) {
+        if self.begin.is_none()
+            && let Some((first, _)) = rows.first()
+        {
             // Record where a log without a floor begins. Otherwise the startup scan could not
             // detect the loss of its first rows.
             put(db, BEGIN, &first.to_le_bytes())?;
@@ -113,9 +115,10 @@ impl LogFile {
     fn delete_purged_rows(&mut self, db: &Connection) -> Result<(), StoreError> {
         let rows_max = PURGE_ROWS.max(2 * std::mem::take(&mut self.fresh_rows));
         let bytes_max = PURGE_BYTES.max(2 * std::mem::take(&mut self.fresh_bytes));
-        let (Some(floor), true) = (self.floor, self.has_purged) else {
+        let Some(floor) = self.floor else { return Ok(()) };
+        if !self.has_purged {
             return Ok(());
-        };
+        }
 
         let last = last_to_delete(db, to_sql(floor)?, to_sql(rows_max)?, to_sql(bytes_max)?)
             .map_err(|e| StoreError::from_sqlite(Self::FILE, "purging", e))?;
@@ -244,7 +247,8 @@ fn read(db: &Connection, range: Range<u64>, bytes_max: usize) -> Result<Entries,
     let mut rows =
         select.query(params![to_sql(range.start)?, to_sql(range.end)?]).map_err(failed)?;
 
-    let (mut found, mut bytes) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut bytes = 0;
     for wanted in range {
         let Some(row) = rows.next().map_err(failed)? else {
             return Err(StoreError::bad_row(LogFile::FILE, "log", wanted, "is missing"));
@@ -272,7 +276,8 @@ fn last_to_delete(
     )?;
     let mut rows = select.query(params![floor, rows_max])?;
 
-    let (mut last, mut bytes) = (None, 0);
+    let mut last = None;
+    let mut bytes = 0;
     while let Some(row) = rows.next()? {
         bytes += row.get::<_, i64>(1)?;
         if bytes > bytes_max && last.is_some() {

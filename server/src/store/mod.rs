@@ -255,7 +255,8 @@ impl Store {
         location.sync_names()?;
         location.make_ballast(options.ballast_bytes);
 
-        let (poison, damage) = Default::default();
+        let poison = Arc::<Poison>::default();
+        let damage = Arc::<Damage>::default();
         let inner = StoreShared {
             memory: Arc::new(Mutex::new(memory)),
             log: FileWriter::start(log_db, log, &poison, &damage, options.writer.clone())?,

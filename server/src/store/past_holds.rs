@@ -214,7 +214,8 @@ fn search(
 ) -> rusqlite::Result<()> {
     // Once the result is full, only holds that ended after its oldest one can still be included.
     let since_ms = |found: &PastHolds| {
-        let oldest = found.holds.last().filter(|_| found.holds.len() >= filter.most);
+        let is_full = found.holds.len() >= filter.most;
+        let oldest = if is_full { found.holds.last() } else { None };
         oldest.map_or(filter.since_ms, |hold| hold.to_ms)
     };
 

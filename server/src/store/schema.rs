@@ -64,7 +64,8 @@ pub(super) fn is_new(db: &Connection, file: &DatabaseFile) -> Result<bool, Store
             }),
         };
 
-    let (application, format) = (number("PRAGMA application_id")?, number("PRAGMA user_version")?);
+    let application = number("PRAGMA application_id")?;
+    let format = number("PRAGMA user_version")?;
     if application == APPLICATION_ID {
         return match format {
             ..=FORMAT => Ok(false),

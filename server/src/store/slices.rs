@@ -35,7 +35,9 @@ pub(super) fn verify_slice(
     let mut select = db.prepare_cached(&sql).map_err(failed)?;
     let mut rows = select.query([to_sql(before.unwrap_or(KEY_END))?]).map_err(failed)?;
 
-    let (mut found, mut bytes, mut above) = (Entries::new(), 0, before.unwrap_or(KEY_END));
+    let mut found = Entries::new();
+    let mut bytes = 0;
+    let mut above = before.unwrap_or(KEY_END);
     while bytes < SLICE_BYTES
         && let Some(row) = rows.next().map_err(failed)?
     {
@@ -43,7 +45,8 @@ pub(super) fn verify_slice(
         match (row.get::<_, i64>(1), row.get::<_, Vec<u8>>(2)) {
             // The order is checked too, or a corrupt B-tree could make the check loop forever.
             (Ok(crc), Ok(data)) if crc == checksum_at(at, &data) && at < above => {
-                (bytes, above) = (bytes + data.len().max(ROW_BYTES_MIN), at);
+                bytes += data.len().max(ROW_BYTES_MIN);
+                above = at;
                 found.push((at, Bytes::from(data)));
             }
             _ => return Err(StoreError::bad_row(file.name, table, at, "checksum mismatch")),

@@ -28,7 +28,8 @@ pub(super) fn find_garbage(
     let failed = |e| StoreError::from_sqlite(SNAPSHOTS.name, "scanning for orphaned chunks", e);
     let mut next = db.prepare("SELECT min(at) FROM chunk WHERE at >= ?1").map_err(failed)?;
 
-    let (mut garbage, mut from) = (VecDeque::new(), 0);
+    let mut garbage = VecDeque::new();
+    let mut from = 0;
     let first = |row: &Row<'_>| row.get::<_, Option<i64>>(0);
     while let Some(at) = next.query_row([to_sql(from)?], first).map_err(failed)? {
         let number = from_sql(at) / CHUNKS_MAX;

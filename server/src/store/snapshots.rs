@@ -83,7 +83,8 @@ impl Store {
             }
         }
 
-        let (covers, work) = (pointer.covers, LogWork::Switch(pointer.clone(), floor.clone()));
+        let covers = pointer.covers;
+        let work = LogWork::Switch(pointer.clone(), floor.clone());
         let written = Arc::clone(&self.inner.memory);
         let (job, reply) = job(work, move || lock(&written).pointer = Some(pointer));
 

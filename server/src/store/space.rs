@@ -78,8 +78,8 @@ pub struct SpaceGauge {
 impl SpaceGauge {
     /// Records a measurement and returns whether the server is low on disk space.
     pub fn observe(&mut self, space: Space, marks: Watermarks) -> bool {
-        self.is_low =
-            space.free_bytes < if self.is_low { marks.high_bytes } else { marks.low_bytes };
+        let threshold = if self.is_low { marks.high_bytes } else { marks.low_bytes };
+        self.is_low = space.free_bytes < threshold;
         self.is_low
     }
 }

@@ -70,7 +70,8 @@ impl Valve {
 
             let mut syncing = Vec::new();
             for writer in writers.iter().filter_map(Weak::upgrade) {
-                match (!fsync_time.is_zero()).then(|| writer.begin_transaction()).flatten() {
+                let delayed = if fsync_time.is_zero() { None } else { writer.begin_transaction() };
+                match delayed {
                     Some(jobs) => syncing.push((writer, jobs)),
                     None => writer.do_jobs(),
                 }

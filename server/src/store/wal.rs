@@ -36,7 +36,8 @@ pub(super) fn check(db: &Connection) -> Result<(), StoreError> {
         return Ok(());
     }
 
-    let (salt, mut stored) = (word(&header, 16), word(&header, 24));
+    let salt = word(&header, 16);
+    let mut stored = word(&header, 24);
     let is_big_endian = header[3] & 1 == 1;
     let has_magic = matches!(header, [0x37, 0x7f, 0x06, 0x82 | 0x83, ..]);
     if !has_magic || checksum(is_big_endian, 0, &header[..24]) != stored {
@@ -46,7 +47,9 @@ pub(super) fn check(db: &Connection) -> Result<(), StoreError> {
     // SQLite's pages have at most 64 KiB.
     let page_bytes = (word(&header, 8) >> 32).min(1 << 16) as usize;
     let mut frame = vec![0; FRAME_HEADER_BYTES + page_bytes];
-    let (mut at, mut first_bad, mut follows_commit) = (HEADER_BYTES, None, false);
+    let mut at = HEADER_BYTES;
+    let mut first_bad = None;
+    let mut follows_commit = false;
     while read(db, at, &mut frame)? {
         let (head, page) = frame.split_at(FRAME_HEADER_BYTES);
         let is_intact = word(head, 8) == salt

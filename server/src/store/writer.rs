@@ -325,7 +325,9 @@ impl<F: FileOps> WriterShared<F> {
                 turn
             };
             let Some(turn) = turn else { return };
-            may_idle &= !matches!(turn, Turn::Idle);
+            if matches!(turn, Turn::Idle) {
+                may_idle = false;
+            }
             Self::take_turn(turn, &mut slot);
         }
     }
@@ -356,7 +358,9 @@ impl<F: FileOps> HeldWriter for WriterShared<F> {
 
     fn begin_transaction(&self) -> Option<usize> {
         let mut queue = lock(&self.queue);
-        queue.jobs.iter().find(|job| F::writes(&job.work))?;
+        if !queue.jobs.iter().any(|job| F::writes(&job.work)) {
+            return None;
+        }
         queue.delayed = Some(std::mem::take(&mut queue.piggyback));
         Some(queue.jobs.len())
     }
