@@ -34,9 +34,8 @@ pub struct ClockOffsets {
 
 impl ClockOffsets {
     pub fn push(&mut self, offset: ClockOffset) {
-        for (offsets, tolerance_ms) in
-            [(&mut self.precise, PRECISE_MS), (&mut self.coarse, COARSE_MS)]
-        {
+        let lists = [(&mut self.precise, PRECISE_MS), (&mut self.coarse, COARSE_MS)];
+        for (offsets, tolerance_ms) in lists {
             let is_same = |last: &ClockOffset| {
                 last.is_estimated == offset.is_estimated
                     && last.ahead_ms.abs_diff(offset.ahead_ms) <= tolerance_ms

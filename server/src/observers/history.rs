@@ -217,12 +217,13 @@ impl Past {
     /// The period that this server still has to catch up on, given the index of the last entry that
     /// it applied.
     pub fn lag(&self, applied: u64) -> Option<(i64, i64)> {
-        let (now_ms, state) = (self.clock.unix_ms(), lock(&self.state));
+        let now_ms = self.clock.unix_ms();
+        let state = lock(&self.state);
         // If nothing was recorded since startup, the lag begins at the last replayed batch, so that
         // it includes the downtime.
         let seen_ms = state.seen_ms.unwrap_or(state.replayed_ms);
-        (applied < state.committed && now_ms.saturating_sub(seen_ms) > LAG_MS)
-            .then_some((seen_ms, now_ms))
+        let is_lagging = applied < state.committed && now_ms.saturating_sub(seen_ms) > LAG_MS;
+        is_lagging.then_some((seen_ms, now_ms))
     }
 
     /// Pauses or resumes writing to the file. Used when disk space is low.
@@ -258,12 +259,15 @@ impl Past {
         }
 
         // Dropping this future drops `awaited`, which stops the search.
-        let (clock, awaited) = (self.clock.clone(), Arc::new(()));
-        let (deadline, waits) = (clock.monotonic() + SEARCH_LIMIT, Arc::downgrade(&awaited));
+        let awaited = Arc::new(());
+        let waits = Arc::downgrade(&awaited);
+        let clock = self.clock.clone();
+        let deadline = clock.monotonic() + SEARCH_LIMIT;
         let may_continue = move || waits.strong_count() > 0 && clock.monotonic() < deadline;
 
         let turn = self.readers.clone().acquire_owned().await;
-        let (past, asked) = (self.clone(), filter.clone());
+        let past = self.clone();
+        let asked = filter.clone();
         let read = move || {
             // Holds the permit until the file is closed, even if the caller has canceled.
             let _turn = turn;
@@ -292,7 +296,7 @@ impl Past {
         let state = lock(&self.state);
         let holds =
             state.lost.iter().rev().filter(|hold| filter.wants(hold)).take(filter.most).cloned();
-        let first = state.lost.front().filter(|_| state.lost.len() >= LOST_MAX);
+        let first = if state.lost.len() >= LOST_MAX { state.lost.front() } else { None };
         let reaches_back_ms = first.map_or(state.since_ms, |hold| hold.to_ms);
         let gaps =
             state.gaps.iter().copied().filter(|(_, to_ms)| *to_ms >= reaches_back_ms).collect();

@@ -106,10 +106,10 @@ impl ChangeList {
         if let Some(before) = changes.numbers.insert(name.clone(), last) {
             changes.by_number.remove(&before);
         } else {
-            let (all, own) = (self.listed.fetch_add(1, Ordering::Relaxed), changes.numbers.len());
-            if (own > NAMES_MAX || (all >= ALL_NAMES_MAX && own > NAMES_FREE))
-                && let Some((number, oldest)) = changes.by_number.pop_first()
-            {
+            let all = self.listed.fetch_add(1, Ordering::Relaxed);
+            let own = changes.numbers.len();
+            let is_full = own > NAMES_MAX || (all >= ALL_NAMES_MAX && own > NAMES_FREE);
+            if is_full && let Some((number, oldest)) = changes.by_number.pop_first() {
                 changes.numbers.remove(&oldest);
                 changes.forgotten = number;
                 self.listed.fetch_sub(1, Ordering::Relaxed);
@@ -194,7 +194,8 @@ impl Watches {
         };
         watched.watchers += 1;
 
-        let (list, last) = (watched.list.clone(), watched.list.last.subscribe());
+        let list = watched.list.clone();
+        let last = watched.list.last.subscribe();
         let delivered = lock(&list.changes).last;
         Some(Watcher { list, last, delivered })
     }
@@ -202,20 +203,21 @@ impl Watches {
     /// Removes a watcher of `locks`. Returns whether it was the last watcher on this server.
     pub fn remove(&self, locks: &WatchedLocks) -> bool {
         let mut index = lock(&self.index);
-        let left = |watched: &mut Watched| {
+        // Returns whether the list has no watchers left.
+        let remove_watcher = |watched: &mut Watched| {
             watched.watchers -= 1;
-            watched.watchers > 0
+            watched.watchers == 0
         };
 
         match locks {
             WatchedLocks::Name(name) => {
-                if index.by_name.get_mut(name).is_some_and(|watched| !left(watched)) {
+                if index.by_name.get_mut(name).is_some_and(remove_watcher) {
                     index.by_name.remove(name);
                 }
             }
             WatchedLocks::Prefix(prefix) => {
                 let of_length = index.by_prefix.entry(prefix.len()).or_default();
-                if of_length.get_mut(prefix).is_some_and(|watched| !left(watched)) {
+                if of_length.get_mut(prefix).is_some_and(remove_watcher) {
                     of_length.remove(prefix);
                 }
                 if of_length.is_empty() {
@@ -236,11 +238,15 @@ impl Watches {
 
         let index = lock(&self.index);
         for name in names {
-            index.by_name.get(name).into_iter().for_each(|watched| watched.list.add(name));
+            if let Some(watched) = index.by_name.get(name) {
+                watched.list.add(name);
+            }
             for (&length, prefixes) in &index.by_prefix {
-                let beginning = name.as_str().get(..length);
-                let watched = beginning.and_then(|beginning| prefixes.get(beginning));
-                watched.into_iter().for_each(|watched| watched.list.add(name));
+                if let Some(beginning) = name.as_str().get(..length)
+                    && let Some(watched) = prefixes.get(beginning)
+                {
+                    watched.list.add(name);
+                }
             }
         }
     }
@@ -258,7 +264,8 @@ impl Watches {
     /// expires whether or not the watcher uses it, so a client that stops reading cannot block
     /// other watchers.
     pub fn reserve(&self, locks: usize) -> Instant {
-        let (now, mut next) = (Instant::now(), lock(&self.next_read));
+        let now = Instant::now();
+        let mut next = lock(&self.next_read);
         let turn = next.map_or(now, |next| next.max(now));
         *next = Some(turn + READ_TIME * u32::try_from(locks).unwrap_or(u32::MAX));
         turn
