@@ -162,8 +162,14 @@ impl PeerGuard {
     pub fn open(identity: Identity, store: Store) -> Self {
         let boots =
             store.value(PEER_BOOTS).map(|bytes| boots_from_bytes(&bytes)).unwrap_or_default();
-        let (writing, logged, stale) = Default::default();
-        PeerGuard { identity, store, boots: Arc::new(Mutex::new(boots)), writing, logged, stale }
+        PeerGuard {
+            identity,
+            store,
+            boots: Arc::new(Mutex::new(boots)),
+            writing: Arc::default(),
+            logged: Mutex::default(),
+            stale: watch::Sender::default(),
+        }
     }
 
     /// Checks a request. Cancel safe.
@@ -217,7 +223,8 @@ impl PeerGuard {
     }
 
     async fn check_boot(&self, envelope: &Envelope) -> Result<(), PeerRejection> {
-        let (sender, shown) = (envelope.sender, boot_of(envelope));
+        let sender = envelope.sender;
+        let shown = boot_of(envelope);
         if !self.is_newer(sender, shown)? {
             return Ok(());
         }
@@ -237,7 +244,8 @@ impl PeerGuard {
 
         // Finish even if the request times out. On a slow disk, each retry would otherwise start
         // over, and time out too.
-        let (store, boots) = (self.store.clone(), self.boots.clone());
+        let store = self.store.clone();
+        let boots = self.boots.clone();
         let write = tokio::spawn(async move {
             let _one_at_a_time = one_at_a_time;
             store.put_value(PEER_BOOTS, boots_to_bytes(&next)).await.map(|()| *lock(&boots) = next)
@@ -249,7 +257,8 @@ impl PeerGuard {
     /// clones. Call this when its disk lacks entries that it had acknowledged.
     pub async fn reject_boot(&self, envelope: &Envelope, why: &str) {
         let _one_at_a_time = self.writing.lock().await;
-        let (sender, shown) = (envelope.sender, boot_of(envelope));
+        let sender = envelope.sender;
+        let shown = boot_of(envelope);
         tracing::error!(sender, "a member's data directory was restored from a copy: {why}");
         lock(&self.logged).insert(sender);
 
@@ -329,8 +338,8 @@ impl PeerGuard {
             return;
         }
 
-        let (ours, seen) =
-            (self.identity.boot, Boot { count: claim.boot_seen, nonce: claim.nonce_seen });
+        let ours = self.identity.boot;
+        let seen = Boot { count: claim.boot_seen, nonce: claim.nonce_seen };
         let later = seen.count > ours.count && seen.count <= BOOT_COUNT_MAX;
         let other = seen.count == ours.count && seen.nonce != ours.nonce;
         if !later && !other {

@@ -315,10 +315,12 @@ impl PeerLinks {
     }
 
     fn dial(&self, lane: Lane, address: String, was_down: bool) -> SharedDial {
-        let (net, keepalive) = (self.net.clone(), self.keepalive);
+        let net = self.net.clone();
+        let keepalive = self.keepalive;
         let connection = self.dial_count.fetch_add(1, Ordering::Relaxed);
 
-        let (responded_at, from) = (self.responded_at.clone(), address.clone());
+        let responded_at = self.responded_at.clone();
+        let from = address.clone();
         let on_read = move |bytes: &[u8]| {
             // The peer's own ping shows nothing about what it receives.
             if lane == Lane::Replication && !bytes.is_empty() && !bytes.starts_with(&PING_REQUEST) {
@@ -392,8 +394,10 @@ async fn connect(
 
     let to = address.to_owned();
     let connector = tower::service_fn(move |_: Uri| {
-        let (net, to, on_read, on_close) =
-            (net.clone(), to.clone(), on_read.clone(), closed.clone().drop_guard());
+        let net = net.clone();
+        let to = to.clone();
+        let on_read = on_read.clone();
+        let on_close = closed.clone().drop_guard();
         let inspect = move |bytes: &[u8]| {
             let _lives_as_long_as_the_socket = &on_close;
             on_read(bytes);
