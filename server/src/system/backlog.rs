@@ -29,6 +29,8 @@ impl RequestBacklog {
 
 impl Drop for RequestBacklog {
     fn drop(&mut self) {
-        self.0.get().inspect(|action| action());
+        if let Some(action) = self.0.get() {
+            action();
+        }
     }
 }

@@ -107,7 +107,9 @@ impl LeaderClock {
         let now = self.clock.monotonic();
         let Some(before) = self.closed.replace(now) else { return 0 };
         let passed = now.saturating_sub(before);
-        self.stalls += u64::from(ticking && passed > STALL);
+        if ticking && passed > STALL {
+            self.stalls += 1;
+        }
 
         let dt = (passed + self.rest).min(DT_MAX);
         let ms = dt.as_millis() as u64;

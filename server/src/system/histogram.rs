@@ -29,7 +29,8 @@ impl Histogram {
     }
 
     pub fn record(&self, duration: Duration) {
-        let (us, first_us) = (duration.as_micros() as u64, self.first_bound.as_micros() as u64);
+        let us = duration.as_micros() as u64;
+        let first_us = self.first_bound.as_micros() as u64;
         let doublings = us.div_ceil(first_us).max(1).next_power_of_two().trailing_zeros() as usize;
         self.counts[doublings.min(BOUNDS)].fetch_add(1, Ordering::Relaxed);
         self.sum_us.fetch_add(us, Ordering::Relaxed);
@@ -38,7 +39,8 @@ impl Histogram {
     /// Returns each bucket's upper bound in seconds and its cumulative count. The last bound
     /// is infinite.
     pub fn buckets(&self) -> [(f64, u64); BOUNDS + 1] {
-        let (mut bound, mut count) = (self.first_bound.as_secs_f64(), 0);
+        let mut bound = self.first_bound.as_secs_f64();
+        let mut count = 0;
         let mut buckets = self.counts.each_ref().map(|counter| {
             count += counter.load(Ordering::Relaxed);
             let bucket = (bound, count);

@@ -98,7 +98,8 @@ fn group_limits(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Vec<u64
     let mut limits = Vec::new();
     for line in groups.lines() {
         let mut parts = line.splitn(3, ':').skip(1);
-        let (Some(controller), Some(path)) = (parts.next(), parts.next()) else { continue };
+        let Some(controller) = parts.next() else { continue };
+        let Some(path) = parts.next() else { continue };
         let (root, file) = match controller {
             "" => ("/sys/fs/cgroup", "memory.max"),
             "memory" => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
