@@ -252,7 +252,7 @@ async fn snapshot(bench: &mut Bench, count: usize, time: Duration) -> Result<Mea
 
     let catching_up = async {
         let began = clock.monotonic();
-        let in_time = async |what: &str| match clock.monotonic() - began {
+        let pause_or_time_out = async |what: &str| match clock.monotonic() - began {
             elapsed if elapsed > CATCH_UP_LIMIT => {
                 Err(Failure::Other(format!("{what} within {CATCH_UP_LIMIT:?}")))
             }
@@ -263,13 +263,13 @@ async fn snapshot(bench: &mut Bench, count: usize, time: Duration) -> Result<Mea
         };
 
         while status(leader).await?.purged_index <= before.last_log_index {
-            in_time("the leader did not compact its log").await?;
+            pause_or_time_out("the leader did not compact its log").await?;
         }
 
         local.begin(lagging)?;
         local.ready().await?;
         while status(lagging).await?.snapshot_index <= before.last_log_index {
-            in_time("the restarted server did not receive a snapshot").await?;
+            pause_or_time_out("the restarted server did not receive a snapshot").await?;
         }
 
         is_back.set(true);

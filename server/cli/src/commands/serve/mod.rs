@@ -159,7 +159,7 @@ async fn serve(config: Config, extra: ExtraConfig, stay_when_failed: bool) -> Re
     let mut stops = Stops::listen()?;
     let mut node = tokio::select! {
         started = Node::start_with(config, extra, Environment::default()) => {
-            started.map_err(|error| exit_on_failure(&error))?
+            started.map_err(|error| to_failure(&error))?
         }
         () = stops.next() => return Ok(()),
     };
@@ -176,7 +176,7 @@ async fn serve(config: Config, extra: ExtraConfig, stay_when_failed: bool) -> Re
                 return within_limit(node.shutdown(), STOP_LIMIT, &mut stops).await;
             }
 
-            let failure = exit_on_failure(&error);
+            let failure = to_failure(&error);
             // Report why the server failed, even if it does not stop in time.
             let is_asked_to_end = tokio::select! {
                 () = stops.next() => true,
@@ -234,7 +234,7 @@ async fn second_signal(stops: &mut Stops) {
 
 /// Maps a server error to an exit code. 74 means that a plain restart is unsafe, because the disk
 /// failed or the data may be corrupt.
-fn exit_on_failure(error: &NodeError) -> Failure {
+fn to_failure(error: &NodeError) -> Failure {
     let text = chain(error);
     match error {
         NodeError::Store(cause) if is_disk(cause) => Failure::Disk(text),
@@ -284,7 +284,7 @@ mod tests {
     #[test]
     fn only_disk_and_data_failures_exit_with_74() {
         let source = || Arc::new(std::io::Error::from(std::io::ErrorKind::PermissionDenied));
-        let code = |error| exit_on_failure(&NodeError::Store(error)).exit_code();
+        let code = |error| to_failure(&NodeError::Store(error)).exit_code();
         assert_eq!(code(StoreError::Io { file: "raft.db", doing: "commit", source: source() }), 74);
         assert_eq!(
             code(StoreError::Access { what: "/x".into(), doing: "making it", source: source() }),
@@ -293,8 +293,8 @@ mod tests {
         let full = Arc::new(rusqlite::Error::InvalidQuery);
         assert_eq!(code(StoreError::DiskFull { file: "raft.db", source: full }), 1);
         assert_eq!(code(StoreError::InUse { file: "raft.db" }), 1);
-        assert_eq!(exit_on_failure(&NodeError::Raft("stopped".into())).exit_code(), 1);
-        assert_eq!(exit_on_failure(&NodeError::Identity { what: "boot" }).exit_code(), 74);
-        assert_eq!(exit_on_failure(&NodeError::StaleStorage("rolled back".into())).exit_code(), 74);
+        assert_eq!(to_failure(&NodeError::Raft("stopped".into())).exit_code(), 1);
+        assert_eq!(to_failure(&NodeError::Identity { what: "boot" }).exit_code(), 74);
+        assert_eq!(to_failure(&NodeError::StaleStorage("rolled back".into())).exit_code(), 74);
     }
 }
