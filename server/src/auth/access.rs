@@ -76,15 +76,15 @@ impl Access {
         let note = |denial: &AccessDenied| self.note(denial);
         let policy = request.operation().policy();
         if let Err(denial) = check_permission(principal, request) {
-            let is_holder = table.filter(|_| policy.exempts_holder).is_some_and(|table| {
-                request.bind(principal).is_ok()
-                    && request.command().is_some_and(|it| table.is_granted(&it))
-            });
-            return if is_holder {
-                Ok(Admitted::AsHolder(denial))
-            } else {
-                Err(denial).inspect_err(note)
-            };
+            if policy.exempts_holder
+                && let Some(table) = table
+                && request.bind(principal).is_ok()
+                && request.command().is_some_and(|it| table.is_granted(&it))
+            {
+                return Ok(Admitted::AsHolder(denial));
+            }
+            note(&denial);
+            return Err(denial);
         }
 
         request.bind(principal).inspect_err(note)?;
@@ -141,8 +141,11 @@ impl Access {
         operation: Operation,
         request: Option<u64>,
     ) -> Result<Option<QuotaSlot>, AccessDenied> {
-        let client = self.0.as_ref().filter(|_| operation.policy().counts_toward(Quota::Streams));
-        client.map(|client| client.acl.take_slot(&client.principal, request)).transpose()
+        let Some(client) = &self.0 else { return Ok(None) };
+        if !operation.policy().counts_toward(Quota::Streams) {
+            return Ok(None);
+        }
+        client.acl.take_slot(&client.principal, request).map(Some)
     }
 
     /// Whether the principal may see the holders of the named lock, or of all locks if `name`

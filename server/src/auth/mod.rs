@@ -249,7 +249,8 @@ impl Acl {
 
         // Parsing a large file is expensive, so each version is parsed only once, even if it
         // is invalid.
-        let (mut last_hash, mut last_error) = (Some(self.current().hash), None);
+        let mut last_hash = Some(self.current().hash);
+        let mut last_error = None;
         loop {
             self.reload_timer.due().await;
             let text = read().await;
@@ -258,7 +259,8 @@ impl Acl {
                 continue;
             }
 
-            let (file, cluster_name) = (path.clone(), self.cluster_name.clone());
+            let file = path.clone();
+            let cluster_name = self.cluster_name.clone();
             let error = match blocking(inline, move || text?.parse(&file, &cluster_name)).await {
                 Ok(new) => {
                     if new.hash != self.current().hash {
@@ -281,7 +283,9 @@ impl Acl {
                 Err(error) => Some(error),
             };
 
-            if let Some(error) = error.as_ref().filter(|_| error != last_error) {
+            if error != last_error
+                && let Some(error) = &error
+            {
                 tracing::warn!(
                     target: AUDIT,
                     error,
@@ -289,7 +293,8 @@ impl Acl {
                 );
             }
             self.is_file_wrong.store(error.is_some(), Ordering::Relaxed);
-            (last_hash, last_error) = (hash, error);
+            last_hash = hash;
+            last_error = error;
         }
     }
 }

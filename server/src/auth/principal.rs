@@ -63,7 +63,8 @@ impl Principal {
         table: PrincipalTable,
     ) -> Principal {
         let bucket = Mutex::new(TokenBucket::full(table.rate));
-        let (calls, refused) = (AtomicU64::new(0), AtomicU64::new(0));
+        let calls = AtomicU64::new(0);
+        let refused = AtomicU64::new(0);
         Principal { name, others, table, bucket, calls, refused, refusals: LogThrottle::default() }
     }
 
@@ -87,7 +88,8 @@ impl Principal {
             (LockPermission::Share, &self.table.share),
             (LockPermission::Read, &self.table.read),
         ];
-        let force = self.table.force.iter().filter(move |_| permission == LockPermission::Read);
+        let force: &[NamePattern] =
+            if permission == LockPermission::Read { &self.table.force } else { &[] };
         all.into_iter()
             .filter(move |(has, _)| *has <= permission)
             .flat_map(|(_, patterns)| patterns)
@@ -153,7 +155,7 @@ impl Principal {
     /// Whether the principal may use all locks without restriction and, if `operate` is set, also
     /// change the cluster.
     pub fn may_use_all(&self, operate: bool) -> bool {
-        self.table.operate >= operate
+        (self.table.operate || !operate)
             && self.table.rate.is_none()
             && self.table.lock.contains(&NamePattern::all())
             && self.table.force.contains(&NamePattern::all())

@@ -49,16 +49,16 @@ impl Requester {
     ) -> Result<Requester, AccessDenied> {
         // Without an ACL file, auth tokens are ignored, so that they can be rolled out to clients
         // before the servers get the file.
-        let authorization = authorization.filter(|_| acl.path.is_some());
+        let authorization = if acl.path.is_some() { authorization } else { None };
         let token = authorization.map(|header| {
             // The name of the scheme is case-insensitive (RFC 9110, 11.1).
             let (scheme, token) = header.split_at_checked(b"Bearer ".len()).unwrap_or_default();
-            let token = Some(token).filter(|_| scheme.eq_ignore_ascii_case(b"Bearer "));
-            token.ok_or_else(|| {
-                AccessDenied::Unknown(
+            if !scheme.eq_ignore_ascii_case(b"Bearer ") {
+                return Err(AccessDenied::Unknown(
                     "authorization: must be `Bearer` followed by an auth token".to_owned(),
-                )
-            })
+                ));
+            }
+            Ok(token)
         });
         let token = token.transpose()?;
 
@@ -117,7 +117,9 @@ impl Requester {
     /// # Errors
     /// The requester's credentials have been removed from the ACL file, or have expired.
     pub fn access(&self) -> Result<Access, AccessDenied> {
-        self.jwt().map_or(Ok(()), |jwt| jwt.check_open())?;
+        if let Some(jwt) = self.jwt() {
+            jwt.check_open()?;
+        }
         self.access_as_admitted()
     }
 
@@ -230,8 +232,9 @@ pub struct AuditLine {
 impl Drop for AuditLine {
     fn drop(&mut self) {
         let Some(answer) = &self.answer else { return };
-        let (address, principal, request) =
-            (self.address.map(tracing::field::display), &self.principal, &self.request);
+        let address = self.address.map(tracing::field::display);
+        let principal = &self.principal;
+        let request = &self.request;
         tracing::info!(target: AUDIT, address, principal, request, answer, "allowed");
     }
 }
@@ -279,7 +282,8 @@ impl ClientCredentials {
 
 fn log_unauthenticated(acl: &Acl, address: Option<IpAddr>, denial: &AccessDenied) {
     if let Some(left_out) = acl.unauthenticated_log.pass() {
-        let (address, problem) = (address.map(tracing::field::display), denial.to_string());
+        let address = address.map(tracing::field::display);
+        let problem = denial.to_string();
         tracing::warn!(target: AUDIT, address, left_out, problem, "refused");
     }
 }

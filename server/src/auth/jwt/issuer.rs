@@ -37,7 +37,8 @@ pub(super) struct IssuerKey {
 
 impl IssuerKey {
     fn new(PublishedKey { algorithm, decoding, fingerprint, .. }: PublishedKey) -> Arc<IssuerKey> {
-        let (removed_at, removed) = Default::default();
+        let removed_at = OnceLock::new();
+        let removed = CancellationToken::new();
         Arc::new(IssuerKey { algorithm, decoding, fingerprint, removed_at, removed })
     }
 
@@ -92,10 +93,9 @@ impl Issuer {
     /// The keys that a token with this key ID may have been signed with.
     pub fn keys_for(&self, id: Option<&str>) -> Vec<Arc<IssuerKey>> {
         let state = lock(&self.state);
-        let matching = state
-            .keys
-            .iter()
-            .filter(|(own, _)| id.is_none() || own.is_none() || own.as_deref() == id);
+        let may_match =
+            |own: &Option<String>| id.is_none() || own.is_none() || own.as_deref() == id;
+        let matching = state.keys.iter().filter(|(own, _)| may_match(own));
         matching.map(|(_, key)| key.clone()).collect()
     }
 
@@ -135,13 +135,14 @@ impl Issuer {
 
             let number = self.reads_started.fetch_add(1, Ordering::SeqCst) + 1;
             let file = self.file.clone();
-            self.apply(match inline {
+            let keys = match inline {
                 true => read(&file),
                 false => {
                     let reading = tokio::task::spawn_blocking(move || read(&file));
                     reading.await.unwrap_or_else(|end| Err(end.to_string()))
                 }
-            });
+            };
+            self.apply(keys);
 
             self.reads_finished.send_replace(number);
             sleep(READ_PAUSE).await;
@@ -149,13 +150,15 @@ impl Issuer {
     }
 
     fn apply(&self, read: Result<KeySet, String>) {
-        let (issuer, file) = (&self.name, self.file.display());
+        let issuer = &self.name;
+        let file = self.file.display();
         let mut state = lock(&self.state);
         state.keys.retain(|(_, key)| key.removed_for().is_none_or(|since| since < GRACE));
 
         match read {
             Ok(KeySet { keys, skipped, malformed, malformed_ids }) => {
-                let (count, was_wrong) = (keys.len(), state.error.take().is_some());
+                let count = keys.len();
+                let was_wrong = state.error.take().is_some();
                 if state.replace(keys, &malformed_ids) || was_wrong {
                     let skipped = skipped.len() + malformed.len();
                     tracing::info!(
@@ -166,7 +169,9 @@ impl Issuer {
                 }
 
                 let malformed = malformed.into_iter().next();
-                if let Some(error) = malformed.as_ref().filter(|_| malformed != state.malformed) {
+                if let Some(error) = &malformed
+                    && malformed != state.malformed
+                {
                     tracing::error!(
                         target: AUDIT,
                         issuer, %file, error,
@@ -222,7 +227,9 @@ impl IssuerState {
             if !self.keys[..count].iter().any(|(_, kept)| Arc::ptr_eq(kept, &key)) {
                 has_changed |= key.removed_at.set(Instant::now()).is_ok();
                 key.removed.cancel();
-                id.iter().for_each(|id| self.unknown.retire(id));
+                if let Some(id) = &id {
+                    self.unknown.retire(id);
+                }
                 self.keys.push((id, key));
             }
         }

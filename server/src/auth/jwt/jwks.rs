@@ -94,12 +94,8 @@ impl KeySet {
 
         match set.keys.len() {
             0 => {
-                let example = set
-                    .malformed
-                    .first()
-                    .or(set.skipped.first())
-                    .map(|why| format!(" ({why})"))
-                    .unwrap_or_default();
+                let first_problem = set.malformed.first().or(set.skipped.first());
+                let example = first_problem.map(|why| format!(" ({why})")).unwrap_or_default();
                 Err(format!("the file contains no usable signing key{example}"))
             }
             count @ 1.. if count > KEYS_MAX => {
@@ -119,12 +115,12 @@ impl JwkJson {
     /// Parses one key. A key ID (`kid`) that is not a string is an error. Ignoring it would leave
     /// the key without an ID, and such a key is tried for every token.
     fn read(jwk: &Value) -> Result<JwkJson, UnusableKey> {
-        let read = JwkJson::deserialize(jwk).ok().filter(|_| jwk.is_object());
-        read.ok_or_else(|| {
-            UnusableKey::Damaged(
+        match JwkJson::deserialize(jwk) {
+            Ok(read) if jwk.is_object() => Ok(read),
+            _ => Err(UnusableKey::Damaged(
                 "not a JSON object whose members have the standard types".to_owned(),
-            )
-        })
+            )),
+        }
     }
 
     fn into_key(self) -> Result<PublishedKey, UnusableKey> {
@@ -136,7 +132,8 @@ impl JwkJson {
         let decoding = match algorithm {
             Algorithm::ES256 | Algorithm::ES384 => {
                 let bytes = if algorithm == Algorithm::ES256 { 32 } else { 48 };
-                coordinate("x", x, bytes).and(coordinate("y", y, bytes))?;
+                coordinate("x", x, bytes)?;
+                coordinate("y", y, bytes)?;
                 DecodingKey::from_ec_components(x, y).map_err(damaged)?
             }
             Algorithm::EdDSA => {
@@ -144,7 +141,8 @@ impl JwkJson {
                 DecodingKey::from_ed_components(x).map_err(damaged)?
             }
             _ => {
-                let (modulus, exponent) = (integer("n", n)?, integer("e", e)?);
+                let modulus = integer("n", n)?;
+                let exponent = integer("e", e)?;
                 if !RSA_BYTES.contains(&modulus.len()) {
                     return Err(UnusableKey::Unsupported("is not an RSA key of 2048 to 8192 bits"));
                 }
@@ -179,7 +177,7 @@ impl JwkJson {
 
         let is_rsa = |algorithm: Algorithm| algorithm.family() == AlgorithmFamily::Rsa;
         match self.alg.as_deref().map_or(Ok(implied), str::parse) {
-            Ok(stated) if stated == implied || is_rsa(stated) && is_rsa(implied) => Ok(stated),
+            Ok(stated) if stated == implied || (is_rsa(stated) && is_rsa(implied)) => Ok(stated),
             _ => Err(UnusableKey::Unsupported("has an unsupported algorithm for its type")),
         }
     }

@@ -139,8 +139,8 @@ impl JwtVerifier {
             self.check_claims(&unverified.issuer, &claims, key).map_err(AccessDenied::Unknown)?;
 
         let principal = file.by_jwt(verified.identities()).map_err(|problem| {
-            let (issuer, audience) =
-                (quoted(&unverified.issuer), quoted(&claims.audiences().join(", ")));
+            let issuer = quoted(&unverified.issuer);
+            let audience = quoted(&claims.audiences().join(", "));
             let subject = quoted(claims.sub.as_deref().unwrap_or_default());
             AccessDenied::Unknown(format!(
                 "{problem} (issuer {issuer}, audience {audience}, subject {subject})"

@@ -104,7 +104,8 @@ impl<'a> UnverifiedJwt<'a> {
             // The caller checks the claims, with the server's clock and ACL file.
             let mut validation = Validation::new(key.algorithm);
             validation.required_spec_claims.clear();
-            (validation.validate_exp, validation.validate_aud) = (false, false);
+            validation.validate_exp = false;
+            validation.validate_aud = false;
 
             match jsonwebtoken::decode(self.text, &key.decoding, &validation) {
                 Ok(token) => return Ok((token.claims, key)),

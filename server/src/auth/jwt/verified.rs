@@ -37,7 +37,9 @@ impl VerifiedJwt {
         let now_ms = self.clock.unix_ms();
         let expired = (now_ms >= self.expires_ms).then(|| {
             let since = Duration::from_millis(now_ms.abs_diff(self.expires_ms));
-            let (seconds, exp, now) = (since.as_secs(), self.expires_ms / 1000, now_ms / 1000);
+            let seconds = since.as_secs();
+            let exp = self.expires_ms / 1000;
+            let now = now_ms / 1000;
             (
                 since,
                 format!("the auth token expired {seconds}s ago (exp is {exp}, the server's time is {now})"),
