@@ -49,7 +49,8 @@ impl PaceGauge {
     /// server applies its backlog.
     fn observe(&mut self, own: Duration, cluster: Option<Duration>) -> Option<Pace> {
         let Some(cluster) = cluster else {
-            (self.began, self.was_fast) = (None, false);
+            self.began = None;
+            self.was_fast = false;
             return None;
         };
 
@@ -101,7 +102,8 @@ pub async fn run(report: &PaceReport, raft: &RaftHandle, clock: &dyn Clock) {
             raft.machine().read_unsynchronized(|table| (table.now(), table.needs_time()));
         let positions = raft.positions();
         let behind = positions.committed.saturating_sub(positions.applied) > BEHIND_MAX;
-        let leader = leadership.leader.filter(|_| same_term && moves && !behind);
+        let is_measurable = same_term && moves && !behind;
+        let leader = if is_measurable { leadership.leader } else { None };
         let cluster = leader.as_ref().map(|_| Duration::from_millis(now.get()));
 
         if cluster.is_none() {

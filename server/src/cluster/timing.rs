@@ -47,16 +47,20 @@ pub async fn run(
     store: &Store,
     config: &Config,
 ) {
-    let (mut ping_rounds, log) = (roster.views(), LogThrottle::new(LOG_EVERY));
-    let (fsync_times, mut fsyncs) = (store.fsync_times(), RecentDurations::default());
-    let mut totals = (fsync_times.count(), fsync_times.sum());
+    let mut ping_rounds = roster.views();
+    let log = LogThrottle::new(LOG_EVERY);
+    let fsync_times = store.fsync_times();
+    let mut fsyncs = RecentDurations::default();
+    let mut count = fsync_times.count();
+    let mut sum = fsync_times.sum();
     let mut previous = Duration::ZERO;
 
     // This loop never ends, because `roster` owns the channel's sender.
     while ping_rounds.changed().await.is_ok() {
-        let (count, sum) = std::mem::replace(&mut totals, (fsync_times.count(), fsync_times.sum()));
-        if totals.0 > count {
-            let latest = (totals.1 - sum).div_f64((totals.0 - count) as f64);
+        let count_before = std::mem::replace(&mut count, fsync_times.count());
+        let sum_before = std::mem::replace(&mut sum, fsync_times.sum());
+        if count > count_before {
+            let latest = (sum - sum_before).div_f64((count - count_before) as f64);
             fsyncs.record(latest);
             ranks.disk().fsync = latest.min(previous).min(fsync_max(config));
             previous = latest;

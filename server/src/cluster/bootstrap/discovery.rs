@@ -135,15 +135,18 @@ impl Bootstrap {
         let hello = match response {
             Ok(hello) if hello.cluster_name == self.cluster_name => hello,
             Ok(HelloReply { cluster_name: theirs, .. }) => {
-                return seen
-                    .silent
-                    .push(format!("{seed} belongs to a different cluster, {theirs:?}"));
+                seen.silent.push(format!("{seed} belongs to a different cluster, {theirs:?}"));
+                return;
             }
-            Err(error) => return seen.silent.push(self.describe_failure(name, address, &error)),
+            Err(error) => {
+                seen.silent.push(self.describe_failure(name, address, &error));
+                return;
+            }
         };
 
         let Some(peer::Member { id, node: Some(server) }) = hello.me else {
-            return seen.silent.push(format!("{seed} did not identify itself"));
+            seen.silent.push(format!("{seed} did not identify itself"));
+            return;
         };
         if id == self.me().0 {
             seen.among_seeds |= is_seed;
@@ -223,13 +226,17 @@ pub async fn hello(
 /// with an IPv4 and an IPv6 address may listen on only one, and must not count twice. So each
 /// address family is counted separately, and the larger count is used.
 fn count_servers(responses: &[SeedResponse]) -> usize {
-    let (mut ids, mut servers) = (BTreeSet::new(), [BTreeSet::new(), BTreeSet::new()]);
+    let mut ids = BTreeSet::new();
+    let mut ipv4_servers = BTreeSet::new();
+    let mut ipv6_servers = BTreeSet::new();
     for (address, response) in responses {
         let id = response.as_ref().ok().and_then(|hello| Some(hello.me.as_ref()?.id));
         ids.extend(id);
-        servers[usize::from(address.starts_with('['))].insert(id.ok_or(address));
+        let servers = if address.starts_with('[') { &mut ipv6_servers } else { &mut ipv4_servers };
+        servers.insert(id.ok_or(address));
     }
-    ids.len().max(servers[0].len()).max(servers[1].len())
+
+    ids.len().max(ipv4_servers.len()).max(ipv6_servers.len())
 }
 
 #[cfg(test)]

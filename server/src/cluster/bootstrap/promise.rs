@@ -116,7 +116,6 @@ impl Bootstrap {
 
         let state =
             Mutex::new(PromiseState { promise, abandoned, disclosure, ..PromiseState::default() });
-        let (writing, changed) = Default::default();
         Ok(Arc::new(Bootstrap {
             cluster_name,
             me,
@@ -124,8 +123,8 @@ impl Bootstrap {
             last_log,
             store,
             state,
-            writing,
-            changed,
+            writing: tokio::sync::Mutex::default(),
+            changed: Notify::new(),
         }))
     }
 
@@ -209,10 +208,11 @@ impl Bootstrap {
             |promise: &Proposal| cluster.is_none_or(|cluster| promise.cluster_id == cluster.0[..]);
         let state = lock(&self.state);
         let is_open = state.disclosure == Disclosure::Open;
+        let revealed_cluster = if is_open { cluster } else { None };
         Ok(HelloReply {
             cluster_name: self.cluster_name.clone(),
             me: Some(wire_member(&self.me)),
-            cluster_id: cluster.filter(|_| is_open).map(ClusterId::to_bytes).unwrap_or_default(),
+            cluster_id: revealed_cluster.map(ClusterId::to_bytes).unwrap_or_default(),
             members,
             promise: state.promise.clone().filter(is_active),
             abandoned: state.abandoned.clone(),
@@ -276,7 +276,8 @@ impl Bootstrap {
         self.store.put_value(ABANDONED, abandoned.concat().into()).await?;
 
         let mut state = lock(&self.state);
-        (state.promise, state.abandoned) = (None, abandoned);
+        state.promise = None;
+        state.abandoned = abandoned;
         Ok(())
     }
 
@@ -314,7 +315,8 @@ impl Bootstrap {
     /// zero. `has_lost_data` names a surviving server of the lost cluster, if any.
     pub(super) fn waits_for(&self, left: Duration, has_lost_data: Option<String>) {
         let mut state = lock(&self.state);
-        (state.waits_for, state.has_lost_data) = (left, has_lost_data);
+        state.waits_for = left;
+        state.has_lost_data = has_lost_data;
     }
 
     /// Explains to the operator why this server is delaying its bootstrap. `None` if it belongs to
@@ -360,12 +362,8 @@ impl Bootstrap {
             promise.proposer == self.me.0 && promise.cluster_id == cluster.0[..]
         };
         let members = self.active_promise().filter(is_mine)?.members;
-        Some(
-            members
-                .into_iter()
-                .map(|member| (member.id, member.node.unwrap_or_default()))
-                .collect(),
-        )
+        let by_id = members.into_iter().map(|member| (member.id, member.node.unwrap_or_default()));
+        Some(by_id.collect())
     }
 }
 

@@ -59,10 +59,8 @@ impl Bootstrap {
             if lost.is_some() {
                 began = clock.monotonic();
             }
-            self.waits_for(
-                plan.grant_after.saturating_sub(clock.monotonic().saturating_sub(began)),
-                lost,
-            );
+            let waited = clock.monotonic().saturating_sub(began);
+            self.waits_for(plan.grant_after.saturating_sub(waited), lost);
 
             self.asked_around(!seen.members.is_empty());
             self.learn(&seen).await?;
@@ -210,7 +208,8 @@ impl Bootstrap {
 
         let mut round = Round::All;
         for ((id, server), reply) in others.iter().zip(replies) {
-            let (name, address) = (&server.name, &server.peer_address);
+            let name = &server.name;
+            let address = &server.peer_address;
             match reply {
                 Ok(reply) if reply.me.as_ref().is_none_or(|me| me.id != *id) => {
                     return Round::Hopeless(format!(

@@ -134,8 +134,11 @@ impl SoleMember {
         round: Range<Instant>,
         found: impl IntoIterator<Item = (String, ProbeResult)>,
     ) -> bool {
-        let (mut yields, mut is_unclear, mut others_probe) = (false, false, false);
-        let (mut serves, mut is_gone) = (None, false);
+        let mut yields = false;
+        let mut is_unclear = false;
+        let mut others_probe = false;
+        let mut serves = None;
+        let mut is_gone = false;
         for (seed, found) in found {
             match found {
                 ProbeResult::Serves(name) => serves = Some((seed, name)),
@@ -152,7 +155,8 @@ impl SoleMember {
         }
 
         if serves.is_some() {
-            (self.other, self.gone_since) = (serves, None);
+            self.other = serves;
+            self.gone_since = None;
         } else if is_gone {
             self.gone_since.get_or_insert(round.end);
         }
@@ -162,9 +166,12 @@ impl SoleMember {
         // each other.
         let has_leases = self.other.is_some() && self.wait_left(round.end) != Some(Duration::ZERO);
         let probed_since = self.probing_since;
-        self.probing_since = match yields || has_leases {
-            true => None,
-            false => probed_since.filter(|_| !others_probe).or(Some(round.end)),
+        self.probing_since = if yields || has_leases {
+            None
+        } else if others_probe {
+            Some(round.end)
+        } else {
+            probed_since.or(Some(round.end))
         };
 
         // A slow DNS lookup of one seed can prolong the round. The other seeds were probed only at
@@ -179,13 +186,19 @@ impl SoleMember {
 
     /// How long the leases of the other cluster may still last. `None` if there is no known bound.
     fn wait_left(&self, now: Instant) -> Option<Duration> {
-        let since = self.gone_since.filter(|_| !self.grant_after.is_zero())?;
+        if self.grant_after.is_zero() {
+            return None;
+        }
+        let since = self.gone_since?;
         Some(self.grant_after.saturating_sub(now - since))
     }
 
     /// Why this server has not taken over, if the other cluster is gone.
     fn pending_takeover(&self, now: Instant) -> Option<String> {
-        let other = described(self.other.as_ref().filter(|_| self.gone_since.is_some())?);
+        let other = match &self.other {
+            Some(other) if self.gone_since.is_some() => described(other),
+            _ => return None,
+        };
         Some(match self.wait_left(now) {
             Some(left) => format!(
                 "this server will take over from the cluster at {other} in {}s, after that cluster's \
@@ -213,12 +226,8 @@ impl Bootstrap {
 
         // Resolve first, so that a slow initial DNS lookup does not count as an unresponsive seed.
         links.resolve_all(seeds).await;
-        let mut sole_member = SoleMember::new(
-            (self.last_log, Reverse(self.nonce)),
-            noted,
-            grant_after,
-            Instant::now(),
-        );
+        let rank = (self.last_log, Reverse(self.nonce));
+        let mut sole_member = SoleMember::new(rank, noted, grant_after, Instant::now());
 
         // By removing the seed, the operator declares that the other cluster was gone before
         // this start.
@@ -236,21 +245,22 @@ impl Bootstrap {
                 sole_member.probing_since.map_or(Disclosure::Yielded, |_| Disclosure::Probing),
             );
 
+            let is_gone = takeover.is_some();
             if let Some(other) = &sole_member.other
-                && warned.is_none_or(|(at, was_gone)| {
-                    at.elapsed() >= LOG_EVERY || was_gone != takeover.is_some()
-                })
+                && warned
+                    .is_none_or(|(at, was_gone)| at.elapsed() >= LOG_EVERY || was_gone != is_gone)
             {
-                warned = Some((Instant::now(), takeover.is_some()));
+                warned = Some((Instant::now(), is_gone));
                 let advice = takeover.unwrap_or_else(|| split_brain_advice(other));
                 tracing::warn!("{advice}");
             }
 
-            let (before, began) = (sole_member.other.clone(), Instant::now());
+            let before = sole_member.other.clone();
+            let began = Instant::now();
             let found = self.probe(seeds, links).await;
             let may_serve = sole_member.take(began..Instant::now(), found);
-            if let Some((seed, name)) =
-                sole_member.other.as_ref().filter(|_| sole_member.other != before)
+            if let Some((seed, name)) = &sole_member.other
+                && sole_member.other != before
             {
                 self.store.put_value(YIELDS_TO, format!("{seed}\n{name}").into()).await?;
             }
@@ -286,7 +296,8 @@ impl Bootstrap {
     ) {
         loop {
             tokio::time::sleep(PROBE_EVERY).await;
-            let (mut other, members) = (None, raft.membership().members.len());
+            let mut other = None;
+            let members = raft.membership().members.len();
             if members == 1 {
                 let found = self.probe(seeds, links).await;
                 other = found.into_iter().find_map(|(seed, found)| match found {

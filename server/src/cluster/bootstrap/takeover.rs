@@ -89,8 +89,8 @@ async fn expire_own_leases(raft: &RaftHandle, waited: Duration) {
             return;
         }
 
-        if !token_floor::commit_directly(raft, serving, &Batch { rules, ..Batch::new(dt_ms) }).await
-        {
+        let batch = Batch { rules, ..Batch::new(dt_ms) };
+        if !token_floor::commit_directly(raft, serving, &batch).await {
             tokio::time::sleep(TICK).await;
         }
     }

@@ -137,7 +137,8 @@ pub fn find_pair(
         return Ok(((gone, old.to_owned()), (living, new.to_owned())));
     }
 
-    let (old, new) = (find(membership, old)?, find(membership, new)?);
+    let old = find(membership, old)?;
+    let new = find(membership, new)?;
     match old.0 == new.0 {
         true => {
             Err(ChangeRejected::Invalid("the old and new members must be different".to_owned()))

@@ -87,7 +87,9 @@ impl Contacts {
     /// Records that a member has just responded.
     pub fn responded(&mut self, id: u64, last_log: u64, disk: DiskState, round_trip: Duration) {
         if let Some(contact) = self.members.get_mut(&id) {
-            (contact.at, contact.last_log, contact.disk) = (self.now, Some(last_log), disk);
+            contact.at = self.now;
+            contact.last_log = Some(last_log);
+            contact.disk = disk;
             contact.round_trips.record(round_trip);
             contact.is_address_taken = false;
         }
@@ -113,7 +115,7 @@ impl Contacts {
             silent_for,
             last_log: contact.last_log,
             disk: contact.disk,
-            round_trip: contact.round_trips.median().filter(|_| silent_for < DEAD_AFTER),
+            round_trip: if silent_for < DEAD_AFTER { contact.round_trips.median() } else { None },
             is_address_taken: contact.is_address_taken,
         })
     }

@@ -99,7 +99,6 @@ impl Controller {
         remove_dead_after: Option<Duration>,
         election_max: Duration,
     ) -> Controller {
-        let (turn, near, recent_voters) = Default::default();
         Controller(Arc::new(ControllerShared {
             raft,
             proposer,
@@ -108,9 +107,9 @@ impl Controller {
             clock,
             remove_dead_after,
             election_max,
-            turn,
-            near,
-            recent_voters,
+            turn: Arc::default(),
+            near: Mutex::default(),
+            recent_voters: Mutex::default(),
         }))
     }
 
@@ -145,9 +144,10 @@ impl Controller {
         let Some(rules) = membership.rules().filter(|rules| *rules > used) else { return Ok(()) };
 
         let is_here = |id: &u64| *id == self.me() || self.liveness(*id) == Liveness::Alive;
-        let (now, served) = (self.0.clock.monotonic(), lock(&self.0.near).began);
+        let now = self.0.clock.monotonic();
+        let serving_since = lock(&self.0.near).began;
         if !self.0.rules.left(membership).is_zero()
-            || now.saturating_sub(served) < SERVED_FOR
+            || now.saturating_sub(serving_since) < SERVED_FOR
             || !membership.members.keys().all(is_here)
         {
             return Ok(());
@@ -228,12 +228,8 @@ impl Controller {
             )));
         }
 
-        let rules = self
-            .0
-            .raft
-            .machine()
-            .read_unsynchronized(|table| table.rules())
-            .max(self.0.proposer.rules());
+        let used = self.0.raft.machine().read_unsynchronized(|table| table.rules());
+        let rules = used.max(self.0.proposer.rules());
         if member.rules < rules {
             return Err(ChangeRejected::Not(format!(
                 "{} supports state machine versions up to {}, but the cluster uses {rules}: upgrade that server",
@@ -257,10 +253,13 @@ impl Controller {
         force: bool,
         limit: Option<Duration>,
     ) -> Result<String, ChangeRejected> {
-        let (began, limit) = (Instant::now(), limit.unwrap_or(OPERATOR_WAIT));
+        let began = Instant::now();
+        let limit = limit.unwrap_or(OPERATOR_WAIT);
+
         let done = async {
             loop {
-                let (controller, change) = (self.clone(), change.clone());
+                let controller = self.clone();
+                let change = change.clone();
                 let made = self
                     .in_turn(Box::pin(async move { controller.make_change(change, force).await }));
                 match made.await? {
@@ -528,7 +527,8 @@ impl Controller {
             }
             Change::Voters { voters, out, why } => {
                 self.check_quorum(membership, &voters)?;
-                let (named, gone) = (names(membership, &voters), names(membership, &out));
+                let named = names(membership, &voters);
+                let gone = names(membership, &out);
                 self.0.raft.set_voters(serving, membership, voters, out).await?;
                 tracing::info!(voters = named, out = gone, why, "membership changed");
             }
@@ -558,8 +558,8 @@ impl Controller {
     /// takes at most 2 s. Otherwise a change could rely on a server that has just stopped.
     /// `silent_for` lags by one ping interval, or more on a busy server.
     async fn refresh_liveness(&self, membership: &MembershipState, leaving: u64) {
-        let (began, staying) =
-            (Instant::now(), membership.members.keys().filter(|id| **id != leaving));
+        let began = Instant::now();
+        let staying = membership.members.keys().filter(|id| **id != leaving);
         let is_stale = |last: Contacted| {
             last.liveness != Liveness::Dead && last.silent_for + 2 * PING_EVERY > began.elapsed()
         };
@@ -585,7 +585,8 @@ impl Controller {
     }
 
     fn view(&self, membership: &MembershipState) -> ClusterView {
-        let (me, now) = (self.me(), self.0.clock.monotonic());
+        let me = self.me();
+        let now = self.0.clock.monotonic();
         let near = lock(&self.0.near);
         let known = |(id, member): (&u64, &Member)| {
             let dead =
@@ -615,7 +616,8 @@ impl Controller {
     /// Records which members' logs are near the leader's. Starts over in each serving term, because
     /// another leader may have truncated those logs in between.
     fn note_near_members(&self, serving: ServingTerm) {
-        let (positions, now) = (self.0.raft.positions(), self.0.clock.monotonic());
+        let positions = self.0.raft.positions();
+        let now = self.0.clock.monotonic();
         let mut near = lock(&self.0.near);
         if near.serving != Some(serving) {
             *near = Near { serving: Some(serving), began: now, since: BTreeMap::new() };
@@ -636,8 +638,11 @@ impl Controller {
     /// The term in which this server is serving as leader, if any. Also `None` until the lock table
     /// has its settings, because changes depend on the configured number of voters.
     fn serving(&self) -> Option<ServingTerm> {
-        let serving = self.0.raft.leadership().borrow().serving;
-        serving.filter(|_| self.settings().is_ok())
+        let serving = self.0.raft.leadership().borrow().serving?;
+        if self.settings().is_err() {
+            return None;
+        }
+        Some(serving)
     }
 
     fn me(&self) -> u64 {

@@ -75,14 +75,16 @@ pub fn check_replacement(
     recent: &RecentVoters,
     force: bool,
 ) -> Result<Option<ChangeObstacle>, ChangeRejected> {
-    let (old_name, new_name) = (&old.name, &new.name);
-    let (old_word, new_word) = (argument(old, new), argument(new, old));
+    let old_name = &old.name;
+    let new_name = &new.name;
+    let old_word = argument(old, new);
+    let new_word = argument(new, old);
 
     // A voter may replace a learner in two cases. Either an interrupted replacement has already
     // moved the vote from `old` to `new`. Or a server has rejoined as `new` with a wiped data
     // directory, and `old` is its dead former identity.
-    let is_leftover = recent.vote_moved(old.id, new.id)
-        || old.name == new.name && old.dead_for.is_some() && new.dead_for.is_none();
+    let has_rejoined = old.name == new.name && old.dead_for.is_some() && new.dead_for.is_none();
+    let is_leftover = recent.vote_moved(old.id, new.id) || has_rejoined;
 
     match (old.voter, new.voter) {
         (false, true) if is_leftover => Ok(None),

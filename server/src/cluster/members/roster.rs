@@ -93,8 +93,10 @@ impl Roster {
         let me = links.identity().me;
         let mut tick = ticker(PING_EVERY);
         let mut asked = BTreeSet::<(u64, String)>::new();
-        let (mut responses, mut searches) = (FuturesUnordered::new(), FuturesUnordered::new());
-        let (mut rounds, mut search_at) = (0, 0);
+        let mut responses = FuturesUnordered::new();
+        let mut searches = FuturesUnordered::new();
+        let mut rounds = 0;
+        let mut search_at = 0;
 
         loop {
             tokio::select! {
@@ -182,6 +184,10 @@ impl Roster {
                 let known_log = contact.and_then(|contact| contact.last_log);
                 let last_log =
                     if at.id == me { Some(positions.last_log) } else { at.matched.max(known_log) };
+                let last_contact = match contact {
+                    Some(contact) if known_log.is_some() => Some(contact.silent_for),
+                    _ => None,
+                };
                 MemberView {
                     id: at.id,
                     name: at.node.name,
@@ -190,9 +196,7 @@ impl Roster {
                     voter: at.voter,
                     leader: leader == Some(at.id),
                     liveness: contact.map_or(Liveness::Alive, |contact| contact.liveness),
-                    last_contact: contact
-                        .filter(|_| known_log.is_some())
-                        .map(|contact| contact.silent_for),
+                    last_contact,
                     matched: at.matched,
                     lag: last_log.map(|last| newest.saturating_sub(last)),
                 }
@@ -270,19 +274,17 @@ async fn ping(
         Ok(peer.client.ping(request).await?.map(|reply| (reply, sent.elapsed())))
     };
 
-    let response =
-        match links.links.call(Lane::Control, &address, RESPONSE_LIMIT_MIN, timed_ping).await {
-            Ok((reply, round_trip)) => {
-                match links.check(&address, id, reply.envelope.as_ref()).await {
-                    Ok(()) => Ok((reply, round_trip)),
-                    Err(_) => Err(PingFailure::Other),
-                }
-            }
-            Err(error) if error.has_reason(reason::WRONG_NODE) => Err(PingFailure::WrongServer),
-            Err(error) => {
-                links.stop_if_storage_is_stale(id, &error).await;
-                Err(PingFailure::Other)
-            }
-        };
+    let call = links.links.call(Lane::Control, &address, RESPONSE_LIMIT_MIN, timed_ping);
+    let response = match call.await {
+        Ok((reply, round_trip)) => match links.check(&address, id, reply.envelope.as_ref()).await {
+            Ok(()) => Ok((reply, round_trip)),
+            Err(_) => Err(PingFailure::Other),
+        },
+        Err(error) if error.has_reason(reason::WRONG_NODE) => Err(PingFailure::WrongServer),
+        Err(error) => {
+            links.stop_if_storage_is_stale(id, &error).await;
+            Err(PingFailure::Other)
+        }
+    };
     ((id, address), response)
 }

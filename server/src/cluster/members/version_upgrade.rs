@@ -72,7 +72,8 @@ impl UpgradeCountdown {
             .value(PROGRESS_KEY)
             .and_then(|bytes| UpgradeProgress::decode(&bytes))
             .unwrap_or_default();
-        let (mut looked, mut stored) = (clock.monotonic(), *lock(&self.0));
+        let mut looked = clock.monotonic();
+        let mut stored = *lock(&self.0);
 
         loop {
             tokio::time::sleep(CHECK_EVERY).await;
