@@ -233,7 +233,8 @@ impl NodeBuilder {
     /// Sets the range of the randomized election timeout. `min` must be at least five heartbeats.
     /// Default: 300 ms to 600 ms.
     pub fn election_timeout(mut self, min: Duration, max: Duration) -> NodeBuilder {
-        (self.config.election_min, self.config.election_max) = (min, max);
+        self.config.election_min = min;
+        self.config.election_max = max;
         self
     }
 
@@ -312,7 +313,11 @@ impl NodeBuilder {
 /// The address to advertise for a wildcard address: the host's name. `None` for any other address.
 fn behind_wildcard(field: &'static str, address: &str) -> Result<Option<String>, ConfigError> {
     let wildcard = matches!(address.rsplit_once(':'), Some(("0.0.0.0" | "[::]", _)));
-    match port_of(address).filter(|_| wildcard) {
+    if !wildcard {
+        return Ok(None);
+    }
+
+    match port_of(address) {
         None => Ok(None),
         Some(0) => {
             let problem =

@@ -213,7 +213,8 @@ impl Coordinator {
     /// Dropping the future cancels the request: it leaves the queue, and any grant in flight
     /// is released.
     pub async fn lock(&self, name: &str, ttl: Duration) -> Result<FencingToken, CoordinatorError> {
-        let (reach, asked) = (self.reach()?, self.ask(name)?);
+        let reach = self.reach()?;
+        let asked = self.ask(name)?;
         let granted = reach.client.lock(name).ttl(ttl).auto_renew(false).await;
         granted.map(|guard| asked.granted(guard)).map_err(|error| self.explain(name, error))
     }
@@ -232,7 +233,8 @@ impl Coordinator {
         name: &str,
         ttl: Duration,
     ) -> Result<Option<FencingToken>, CoordinatorError> {
-        let (reach, asked) = (self.reach()?, self.ask(name)?);
+        let reach = self.reach()?;
+        let asked = self.ask(name)?;
         let tried = reach.client.lock(name).ttl(ttl).auto_renew(false).try_acquire().await;
         tried
             .map(|guard| guard.map(|guard| asked.granted(guard)))
@@ -290,10 +292,8 @@ impl Coordinator {
     pub fn locks(&self) -> Vec<CoordinatorLock> {
         let locks = lock(&self.locks);
         let held = locks.iter().filter_map(|(name, slot)| match slot {
-            NameState::Granted(held) => {
-                Some((name, &held.guard)).filter(|(_, guard)| guard.is_held())
-            }
-            NameState::Asked(_) => None,
+            NameState::Granted(held) if held.guard.is_held() => Some((name, &held.guard)),
+            NameState::Granted(_) | NameState::Asked(_) => None,
         });
 
         let view = |(name, guard): (&String, &Arc<LockGuard>)| CoordinatorLock {

@@ -62,7 +62,7 @@ pub async fn check_cluster_name(
     if known.as_deref() == Some(name.as_bytes()) {
         return Ok(());
     }
-    if let Some(known) = known.filter(|_| is_member) {
+    if is_member && let Some(known) = known {
         let problem = format!(
             "this data directory belongs to a different cluster, {}",
             String::from_utf8_lossy(&known)

@@ -52,7 +52,8 @@ async fn probe(ranks: &Ranks, store: &Store, stall_limit: Duration) {
         }
 
         let mut disk = ranks.disk();
-        (disk.probe_began, disk.is_stalled) = (None, false);
+        disk.probe_began = None;
+        disk.is_stalled = false;
     }
 }
 

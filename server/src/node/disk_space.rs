@@ -62,9 +62,8 @@ pub async fn run(
 
                 // Stop writing the optional lock history (`--history`) well before new locks have
                 // to be rejected.
-                raft.machine()
-                    .past()
-                    .pause(space.free_bytes < marks.high_bytes.saturating_mul(2) || low);
+                let is_nearly_low = space.free_bytes < marks.high_bytes.saturating_mul(2);
+                raft.machine().past().pause(is_nearly_low || low);
 
                 if !is_emptied {
                     report(was, low, space, marks);

@@ -61,14 +61,22 @@ impl NodeTask {
 
         // A disk failure also stops Raft, whose error may arrive first. Report the disk failure as
         // the cause. The same goes for corrupt data that Raft needed.
-        let damage = self.store.damage().filter(|_| matches!(ended, Err(NodeError::Raft(_))));
-        let Some(cause) = disk_failed.borrow().clone().or(damage) else { return ended };
+        let damage = self.store.damage();
+        let disk_failure = disk_failed.borrow().clone();
+        let cause = match ended {
+            Err(NodeError::Raft(_)) => disk_failure.or(damage),
+            _ => disk_failure,
+        };
+        let Some(cause) = cause else { return ended };
         tracing::error!(%cause, "disk failure: this server has stopped serving");
         Err(NodeError::Store(cause))
     }
 
     async fn live(&self) -> Result<(), NodeError> {
-        let (admin, config, environment) = (&self.admin, &self.config, &self.environment);
+        let admin = &self.admin;
+        let config = &self.config;
+        let environment = &self.environment;
+
         let links = PeerLinks::new(environment.net.clone(), config.election_min);
         let links = Arc::new(links.forwarding_on(self.connection_threads.clone()));
         let plan = self.plan();
@@ -80,7 +88,8 @@ impl NodeTask {
             ClusterLinks { links, guard: Arc::new(PeerGuard::open(identity, self.store.clone())) };
 
         let streams = Arc::new(Streams::default());
-        let (witness, rules) = (environment.witness.clone(), environment.rules);
+        let witness = environment.witness.clone();
+        let rules = environment.rules;
         let clock = environment.clock.clone();
         let file = config.history_bytes.map(|bytes| {
             let clock = clock.clone();
@@ -172,8 +181,11 @@ impl NodeTask {
         seeds: &[String],
         is_bootstrapper: bool,
     ) -> Result<(), NodeError> {
-        let (admin, config, environment) = (&self.admin, &self.config, &self.environment);
-        let (raft, store) = (&local.raft, &self.store);
+        let admin = &self.admin;
+        let config = &self.config;
+        let environment = &self.environment;
+        let raft = &local.raft;
+        let store = &self.store;
 
         let elect_first_leader = async {
             if is_bootstrapper {
@@ -228,7 +240,8 @@ impl NodeTask {
             )
         };
 
-        let (mut fatal, mut diverged) = (raft.fatal(), raft.machine().marks().diverged());
+        let mut fatal = raft.fatal();
+        let mut diverged = raft.machine().marks().diverged();
         let stopped = async {
             tokio::select! {
                 biased;
@@ -269,7 +282,8 @@ impl NodeTask {
     /// Runs the proposer in its own task, so that a commit does not poll the rest of the
     /// server's work.
     async fn propose(&self, local: Arc<LocalLeader>) {
-        let (clock, config) = (self.environment.clock.clone(), self.config.clone());
+        let clock = self.environment.clock.clone();
+        let config = self.config.clone();
         let run =
             async move { local.proposer.run(&local.raft, &local.streams, &clock, &config).await };
         let ended = AbortOnDropHandle::new(tokio::spawn(run)).await;

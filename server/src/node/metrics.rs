@@ -126,7 +126,8 @@ fn members(page: &mut MetricsPage, status: &StatusResponse) {
     let voters = || status.members.iter().filter(|member| member.role == "voter");
     let is_healthy =
         |member: &&MemberStatus| member.state == "alive" && member.disk_problem.is_empty();
-    let (all, healthy) = (voters().count(), voters().filter(is_healthy).count());
+    let all = voters().count();
+    let healthy = voters().filter(is_healthy).count();
 
     let count = |role, state| {
         let members =
@@ -575,7 +576,8 @@ impl MetricsPage {
     ) {
         self.family("histogram", name, help, []);
         for (labels, histogram) in histograms {
-            let (buckets, sum) = (histogram.buckets(), histogram.sum().as_secs_f64());
+            let buckets = histogram.buckets();
+            let sum = histogram.sum().as_secs_f64();
             let [.., (_, count)] = buckets;
             self.sample(&format!("{name}_sum"), &labels, sum);
             self.sample(&format!("{name}_count"), &labels, count as f64);

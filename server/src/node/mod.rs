@@ -296,7 +296,8 @@ impl Node {
         };
 
         let peers = PeerService::new(bootstrap, acl);
-        let (connection_threads, stop) = (threads.runtimes(), CancellationToken::new());
+        let connection_threads = threads.runtimes();
+        let stop = CancellationToken::new();
         let peer_port_address = listeners.peer_port.address();
         let life = NodeTask {
             boot,
@@ -316,8 +317,12 @@ impl Node {
     fn spawn_tasks(life: NodeTask, listeners: Listeners, threads: ConnectionThreads) -> Node {
         let Listeners { client_port, peer_port, http_port } = listeners;
         let NodeTask { config, environment, peers, .. } = &life;
-        let (admin, store, stop) = (life.admin.clone(), life.store.clone(), life.stop.clone());
-        let (acl, ports) = (&admin.acl, CancellationToken::new());
+        let admin = life.admin.clone();
+        let store = life.store.clone();
+        let stop = life.stop.clone();
+        let acl = &admin.acl;
+        let ports = CancellationToken::new();
+
         let (fail, failed) = watch::channel(None);
         let peer_address = &admin.bootstrap.me().1.peer_address;
         let (in_process, in_process_port) =
@@ -329,8 +334,10 @@ impl Node {
         let in_process_port = (in_process_port, Gate::public(), None);
         let public = client_port.map(|port| (port, gates[0].clone(), acl.clone()));
         for (port, gate, acl) in [Some(in_process_port), public].into_iter().flatten() {
-            let (admin, calls) = (admin.clone(), calls.clone());
-            let (port, threads) = ((port, gate), threads.runtimes());
+            let admin = admin.clone();
+            let calls = calls.clone();
+            let port = (port, gate);
+            let threads = threads.runtimes();
             tasks.spawn(serve_public(
                 admin,
                 acl,
@@ -343,7 +350,8 @@ impl Node {
         }
 
         if let Some(acl) = acl.clone() {
-            let (stop, inline) = (stop.clone(), !matches!(environment.writer, WriterMode::Thread));
+            let stop = stop.clone();
+            let inline = !matches!(environment.writer, WriterMode::Thread);
             tasks
                 .spawn(async move { _ = stop.run_until_cancelled(acl.keep_current(inline)).await });
         }
@@ -362,7 +370,9 @@ impl Node {
         ));
 
         let http = http_port.map(|port| {
-            let (admin, failed, stop) = (admin.clone(), failed.clone(), stop.clone());
+            let admin = admin.clone();
+            let failed = failed.clone();
+            let stop = stop.clone();
             let fsync_times = store.fsync_times();
             let endpoints = HttpEndpoints {
                 admin,
@@ -599,7 +609,9 @@ async fn load_identity(
         advertised(given.as_deref(), &port.address(), &config.node_name)
     };
     let client_address = client_port.as_deref().map(|port| reached_at(&config.advertise, port));
-    if let (Some(tls), Some(address)) = (tls, &client_address) {
+    if let Some(tls) = tls
+        && let Some(address) = &client_address
+    {
         tls.check_address(address).await;
     }
     let member = Member {

@@ -102,7 +102,8 @@ impl<'a> Placement<'a> {
         roster: &'a Roster,
         election_max: Duration,
     ) -> Self {
-        let (now, successors) = (Instant::now(), Successors::default());
+        let now = Instant::now();
+        let successors = Successors::default();
         Placement {
             raft,
             proposer,
@@ -230,7 +231,8 @@ impl<'a> Placement<'a> {
         previous: Option<(ServingTerm, u64)>,
         is_eligible: impl Fn(RankReport) -> bool,
     ) -> Option<u64> {
-        let (raft, serving) = (self.raft, self.serving()?);
+        let raft = self.raft;
+        let serving = self.serving()?;
         self.previous = Some((serving, raft.positions().last_log));
 
         let membership = raft.membership();
@@ -252,7 +254,8 @@ impl<'a> Placement<'a> {
         let is_eligible = |report: RankReport| report.rank < rank.min(LeaderRank::Corrupt);
         let Some(target) = self.successor(previous, is_eligible) else { return };
 
-        let (raft, membership) = (self.raft, self.raft.membership());
+        let raft = self.raft;
+        let membership = self.raft.membership();
         let to = membership.members.get(&target).map(|member| member.name.as_str());
         match rank {
             LeaderRank::LastResort => {

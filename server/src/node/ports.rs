@@ -87,7 +87,8 @@ pub async fn serve_public(
         reporter.set_service_status(name, ServingStatus::NotServing).await;
     }
     let health = health::service(reporter.clone(), admin.raft.clone());
-    let (mut route, mut stuck) = (admin.edge.watch_route(), admin.proposer.stuck());
+    let mut route = admin.edge.watch_route();
+    let mut stuck = admin.proposer.stuck();
 
     // The size limit applies to the decompressed message.
     let lock_server = RaftLockServer::new(admin.lock_service())
