@@ -245,11 +245,9 @@ impl Config {
         }
 
         let advertised = [("advertise", &self.advertise), ("peer-advertise", &self.peer_advertise)];
+        let lacks_port = |address: &str| port_of(address).is_none_or(|port| port == 0);
         for (field, address) in advertised {
-            if address
-                .as_deref()
-                .is_some_and(|address| port_of(address).is_none_or(|port| port == 0))
-            {
+            if address.as_deref().is_some_and(lacks_port) {
                 return wrong(
                     field,
                     "must be the HOST:PORT that other hosts connect to, with a nonzero port".into(),
@@ -326,7 +324,8 @@ impl Config {
             // Either setting could be at fault. Blame `election-min` only if the user changed it.
             let field =
                 if self.election_min == ELECTION_MIN { "heartbeat" } else { "election-min" };
-            let (heartbeat, election_min) = (self.heartbeat, self.election_min);
+            let heartbeat = self.heartbeat;
+            let election_min = self.election_min;
             let times = format!("heartbeat {heartbeat:?} and election-min {election_min:?}");
             return wrong(
                 field,
