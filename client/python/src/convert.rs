@@ -203,15 +203,14 @@ pub fn summaries(py: Python<'_>, locks: Vec<LockSummary>) -> PyResult<Py<PyAny>>
     let convert = |lock: LockSummary| {
         let token = lock.token.map(|token| token.get());
         let remaining = lock.remaining.as_secs_f64();
-        let counts = (lock.holder_count, lock.queue_length);
         class.call1((
             lock.name,
             lock.owner,
             token,
             remaining,
             mode(lock.mode),
-            counts.0,
-            counts.1,
+            lock.holder_count,
+            lock.queue_length,
             lock.done,
         ))
     };

@@ -38,7 +38,8 @@ impl EventQueue {
     ) -> PyResult<Option<Vec<Bound<'py, PyDict>>>> {
         let Some(receiver) = self.0.get() else { return Ok(None) };
 
-        let (waker, mut events) = (waker(doorbell, 0), Vec::new());
+        let waker = waker(doorbell, 0);
+        let mut events = Vec::new();
         while events.len() < TAKEN_MAX {
             match lock(receiver).poll(&mut Context::from_waker(&waker)) {
                 Poll::Ready(Some(event)) => events.push(event),

@@ -30,9 +30,10 @@ pub struct Guard {
 
 impl Guard {
     pub fn new(guard: LockGuard, block: Option<Work>) -> Guard {
-        let (names, token) = (guard.names().to_vec(), guard.token().get());
-        let (held, block) =
-            (OfProcess::new(Mutex::new(Some(guard))), OfProcess::new(Mutex::new(block)));
+        let names = guard.names().to_vec();
+        let token = guard.token().get();
+        let held = OfProcess::new(Mutex::new(Some(guard)));
+        let block = OfProcess::new(Mutex::new(block));
         Guard { names, token, held, block, overdue: OnceLock::new() }
     }
 
@@ -108,11 +109,10 @@ impl Guard {
     /// Raises `LockLost` if the lock is not held.
     fn check(&self, py: Python<'_>) -> PyResult<()> {
         match self.ask(py, LockGuard::state)? {
-            GuardState::Lost(reason) => Err(convert::lost(
-                py,
-                reason,
-                &self.ask(py, LockGuard::loss_detail)?.unwrap_or_default(),
-            )),
+            GuardState::Lost(reason) => {
+                let detail = self.ask(py, LockGuard::loss_detail)?.unwrap_or_default();
+                Err(convert::lost(py, reason, &detail))
+            }
             GuardState::Released => Err(convert::error(py, &LostReason::Released.into())),
             _ => Ok(()),
         }

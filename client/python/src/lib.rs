@@ -100,8 +100,8 @@ impl Client {
         // against any timeout that was set explicitly, but not against its default.
         let connect_timeout =
             connect_timeout.map(|timeout| duration(&timeout, "connect_timeout")).transpose()?;
-        if let Some(timeout) =
-            connect_timeout.filter(|&timeout| timeout != raftlock::DEFAULT_CONNECT_TIMEOUT)
+        if let Some(timeout) = connect_timeout
+            && timeout != raftlock::DEFAULT_CONNECT_TIMEOUT
         {
             settings = settings.connect_timeout(timeout);
         }
@@ -143,10 +143,9 @@ impl Client {
         let logged = if logs_all { EventFilter::All } else { EventFilter::Rare };
         let filters = [logged].into_iter().chain(has_hook.then_some(EventFilter::All));
         let (senders, receivers): (Vec<_>, Vec<_>) = filters.map(raftlock::event_queue).unzip();
-        self.start_with(
-            py,
-            senders.into_iter().fold(self.settings.clone(), ClientBuilder::event_queue),
-        )?;
+
+        let settings = senders.into_iter().fold(self.settings.clone(), ClientBuilder::event_queue);
+        self.start_with(py, settings)?;
         Ok(receivers.into_iter().map(EventQueue::new).collect())
     }
 
@@ -220,10 +219,11 @@ impl Client {
         }
 
         let to_python = move |py: Python<'_>, guard: raftlock::LockGuard| {
-            let block = is_block
-                .then(|| guard.begin_work())
-                .transpose()
-                .map_err(|error| convert::error(py, &error))?;
+            let block = if is_block {
+                Some(guard.begin_work().map_err(|error| convert::error(py, &error))?)
+            } else {
+                None
+            };
             Ok(Py::new(py, Guard::new(guard, block))?.into_any())
         };
 

@@ -17,7 +17,10 @@ impl<T> OfProcess<T> {
 
     /// Returns the value, or `None` in a forked child.
     pub fn get(&self) -> Option<&T> {
-        self.value.as_ref().filter(|_| self.process == ProcessId::current())
+        if self.process != ProcessId::current() {
+            return None;
+        }
+        self.value.as_ref()
     }
 }
 
