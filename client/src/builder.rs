@@ -357,8 +357,9 @@ impl ClientBuilder {
         let endpoints = self.endpoints.addresses(has_tls)?;
         let mut environment = self.environment.unwrap_or_else(ClientEnvironment::production);
         environment.dial = self.tls.secure(environment.dial)?;
-        environment.auth_token =
-            self.auth_token.map(|token| AuthToken::new(token, has_tls)).or(environment.auth_token);
+        if let Some(token) = self.auth_token {
+            environment.auth_token = Some(AuthToken::new(token, has_tls));
+        }
 
         Ok(ClientConfig {
             endpoints,
@@ -387,9 +388,13 @@ pub fn host_name() -> Option<String> {
     // so that `HOST:PID` always fits in the 256 bytes of an owner name.
     let mut name = [0u8; 200];
     // SAFETY: the pointer and the length describe `name`, which outlives the call.
-    let failed = unsafe { libc::gethostname(name.as_mut_ptr().cast(), name.len()) };
+    let status = unsafe { libc::gethostname(name.as_mut_ptr().cast(), name.len()) };
+    if status != 0 {
+        return None;
+    }
+
     let name = std::ffi::CStr::from_bytes_until_nul(&name).ok()?;
-    name.to_str().ok().filter(|_| failed == 0).map(str::to_owned)
+    name.to_str().ok().map(str::to_owned)
 }
 
 /// The host's name, if it has one.

@@ -72,10 +72,10 @@ impl Client {
 
         let executor = config.environment.executor.clone();
         let log = Log::start(&executor).map_err(system)?;
-        let watchdog = matches!(executor, Executor::OwnThread)
-            .then(LeaseWatchdog::start)
-            .transpose()
-            .map_err(system)?;
+        let watchdog = match executor {
+            Executor::OwnThread => Some(LeaseWatchdog::start().map_err(system)?),
+            Executor::Given(_) => None,
+        };
         let queues = config.event_queues.drain(..).chain(queue).collect();
 
         let (commands, inbox) = mpsc::unbounded_channel();
@@ -325,7 +325,8 @@ impl Client {
         limits::names(std::slice::from_ref(&name))?;
         limits::reason(reason)?;
 
-        let (by, reason) = (self.handle.shared.owner.clone(), reason.to_owned());
+        let by = self.handle.shared.owner.clone();
+        let reason = reason.to_owned();
         match self.read(Query::Revoke { name, token, by, reason }).await? {
             QueryResponse::Revoked(ends_in) => Ok(ends_in),
             _ => unreachable!("a revoke query returns a duration"),

@@ -303,7 +303,8 @@ impl LockGuard {
     pub async fn run<F: Future>(&self, work: F) -> Result<F::Output, Error> {
         // Declared first, so that it is dropped after `work`.
         let mut running = self.begin_work()?;
-        let (mut lost, mut work) = (pin!(self.lost()), pin!(sigterm::under_lock(work)));
+        let mut lost = pin!(self.lost());
+        let mut work = pin!(sigterm::under_lock(work));
 
         let output = poll_fn(|cx| {
             // Check the clock instead of relying on `lost`. After a process pause, a timer in
@@ -432,7 +433,8 @@ impl LockGuard {
         update: Result<HoldUpdate, Error>,
     ) -> impl Future<Output = Result<(), Error>> + use<> {
         let asked = update.map(|update| {
-            let (request, guard) = (self.handle.next_request(), self.request);
+            let request = self.handle.next_request();
+            let guard = self.request;
             self.handle.ask(|reply| KeeperCommand::Update { request, guard, update, reply })
         });
 
@@ -533,8 +535,9 @@ impl LockGuard {
         limit: Option<Duration>,
     ) -> impl Future<Output = Result<(), Error>> + Send {
         let allowed = limits::keep(keep).and_then(|()| self.check_leased());
-        let (handle, name, token) =
-            (self.handle.clone(), self.name().to_owned(), Some(self.token()));
+        let handle = self.handle.clone();
+        let name = self.name().to_owned();
+        let token = Some(self.token());
 
         // If validation failed, the guard is dropped here, which releases the lock.
         let finished =
@@ -549,7 +552,8 @@ impl LockGuard {
             // `Lost` is ambiguous here. The lock may have been lost before it could be marked done.
             // Or it was marked done, but the response went missing, and the client only learned
             // that it no longer holds the lock. Look for the done mark.
-            let (request, query) = (handle.next_request(), Query::Lock { name, token });
+            let request = handle.next_request();
+            let query = Query::Lock { name, token };
             match handle.ask(|reply| KeeperCommand::Read { request, query, reply }).await {
                 Ok(QueryResponse::Lock(info)) if info.holders.iter().any(|holder| holder.done) => {
                     Ok(())
@@ -599,15 +603,16 @@ impl LockGuard {
             tracing::info_span!("lock.release", name = self.name(), token = self.token().get());
 
         let asked = self.check_leased().map(|()| {
-            let ((hold, effects), request) = (self.cell.apply(event), self.request);
+            let (hold, effects) = self.cell.apply(event);
             let lost = hold.end.filter(|&reason| reason != LostReason::Released);
-            let limit = limit.filter(|_| lost.is_none());
+
+            let request = self.request;
+            let limit = if lost.is_none() { limit } else { None };
             let command =
                 |action, reply| KeeperCommand::End { request, action, keep, limit, reply };
-            (
-                lost,
-                effects.action.map(|action| self.handle.ask(|reply| command(action, Some(reply)))),
-            )
+            let response =
+                effects.action.map(|action| self.handle.ask(|reply| command(action, Some(reply))));
+            (lost, response)
         });
         drop(self);
 

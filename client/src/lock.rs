@@ -75,7 +75,8 @@ pub struct LockBuilder {
 
 impl LockBuilder {
     pub(crate) fn new(handle: KeeperHandle, names: Vec<String>) -> LockBuilder {
-        let (terms, max_hold) = (handle.shared.default_ttl.into(), handle.shared.default_max_hold);
+        let terms = LeaseTerms::from(handle.shared.default_ttl);
+        let max_hold = handle.shared.default_max_hold;
         let lock = Arc::new(LockArguments { names, max_hold, ..LockArguments::default() });
         let wanted = AcquireRequest { lock, terms, kind: LeaseUse::Shared, wait: None };
         LockBuilder { handle, wanted, stop: None }
@@ -457,10 +458,12 @@ impl LockBuilder {
                 // Skipping is routine when another host has just run the job. But a run that is
                 // over half a period old probably belongs to the previous period. The current
                 // period may then get no run at all, so warn.
-                if let Some(last_run) = done.last_run.filter(|&ago| ago > run.schedule.period() / 2)
+                if let Some(last_run) = done.last_run
+                    && last_run > run.schedule.period() / 2
                 {
-                    let (name, owner, last_run) =
-                        (&done.name, &done.owner, HumanDuration(last_run));
+                    let name = &done.name;
+                    let owner = &done.owner;
+                    let last_run = HumanDuration(last_run);
                     tracing::warn!(
                         name, owner, %last_run,
                         "job skipped, although its last run is over half a period old; \
@@ -564,7 +567,8 @@ impl LockBuilder {
             attempt = Empty,
             endpoint = Empty
         );
-        let (handle, has_span) = (self.handle.clone(), !span.is_disabled());
+        let has_span = !span.is_disabled();
+        let handle = self.handle.clone();
         let mut wanted = self.checked();
 
         let acquiring = async move {
@@ -573,7 +577,8 @@ impl LockBuilder {
             let wait_end = wanted.wait.map(|wait| Instant::now() + wait);
 
             loop {
-                let (request, asked) = (handle.next_request(), wanted.clone());
+                let request = handle.next_request();
+                let asked = wanted.clone();
                 let mut pending = PendingAcquire { request, handle: &handle, is_pending: true };
                 let acquired = handle
                     .ask(|reply| KeeperCommand::Acquire { request, wanted: asked, reply })

@@ -86,13 +86,12 @@ impl Error {
     /// Creates an [`Error::Done`] for a done mark that `owner` set and that expires after
     /// `remaining`.
     pub fn done(name: &str, owner: &str, remaining: Duration) -> Error {
-        let (name, owner, metadata) = (name.to_owned(), owner.to_owned(), BTreeMap::new());
         Error::Done(Box::new(Done {
-            name,
-            owner,
+            name: name.to_owned(),
+            owner: owner.to_owned(),
             token: None,
             remaining,
-            metadata,
+            metadata: BTreeMap::new(),
             last_run: None,
         }))
     }

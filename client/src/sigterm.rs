@@ -119,7 +119,8 @@ fn listen() -> std::io::Result<CancellationToken> {
 
     // The signal keeps its default effect until the signal thread has started, and in a forked
     // child, which lacks that thread.
-    let (process, exits_immediately) = (std::process::id(), Arc::new(AtomicBool::new(true)));
+    let process = std::process::id();
+    let exits_immediately = Arc::new(AtomicBool::new(true));
     let is_immediate = exits_immediately.clone();
     let handler = move || {
         if is_immediate.load(Ordering::Relaxed) || std::process::id() != process {

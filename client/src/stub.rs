@@ -125,11 +125,11 @@ impl Stub {
     /// Makes the current holders of this lock lose it, with [`LostReason::Expired`].
     pub fn lose(&self, name: &str) {
         let mut state = locked(&self.state);
-        let (lost, why) =
-            (HoldEvent::Settled(LostReason::Expired), "the test told the stub to lose it");
-        state
-            .holders(name)
-            .for_each(|hold| _ = state.reporter.apply(state.now(), &hold.cell, lost, why));
+        let lost = HoldEvent::Settled(LostReason::Expired);
+        let why = "the test told the stub to lose it";
+        for hold in state.holders(name) {
+            _ = state.reporter.apply(state.now(), &hold.cell, lost, why);
+        }
         state.renew();
     }
 
@@ -167,7 +167,8 @@ fn locked(state: &Mutex<StubState>) -> MutexGuard<'_, StubState> {
 
 /// Runs until the client is closed and its work has ended, or until it and all guards are dropped.
 async fn run(state: Arc<Mutex<StubState>>, mut commands: mpsc::UnboundedReceiver<KeeperCommand>) {
-    let (mut is_closing, mut closers) = (false, Vec::new());
+    let mut is_closing = false;
+    let mut closers = Vec::new();
     while !is_closing || !locked(&state).close() {
         let is_holding = !locked(&state).holds.is_empty();
         tokio::select! {
@@ -216,7 +217,9 @@ impl StubState {
                 self.renew();
                 let hold = self.holds.remove(&request).ok_or(LostReason::Expired.into());
                 let released = hold.map(|hold| self.settle(&hold.cell));
-                drop(reply.map(|reply| reply.send(released)));
+                if let Some(reply) = reply {
+                    drop(reply.send(released));
+                }
             }
             KeeperCommand::Update { guard, update, reply, .. } => {
                 let now = self.now();
@@ -232,7 +235,9 @@ impl StubState {
             }
             KeeperCommand::Expire { guard, why } => {
                 let now = self.now();
-                drop(self.hold(guard).map(|hold| hold.cell.revoke(now.plus(hold.ttl), why)));
+                if let Ok(hold) = self.hold(guard) {
+                    hold.cell.revoke(now.plus(hold.ttl), why);
+                }
             }
             KeeperCommand::Read { query: Query::Lock { name, token }, reply, .. } => {
                 drop(reply.send(Ok(QueryResponse::Lock(self.info(name, token)))));
@@ -261,7 +266,8 @@ impl StubState {
         }
 
         self.last_token += 1;
-        let (now, metadata) = (self.now(), lock.metadata.clone());
+        let now = self.now();
+        let metadata = lock.metadata.clone();
         let lease = Arc::new(LeaseCell::new(self.clock.clone(), now.plus(terms.ttl)));
         let cell = Arc::new(GuardCell::new(
             lock,
@@ -310,7 +316,13 @@ impl StubState {
 
     fn end_holds(&mut self, is_over: impl Fn(&GuardCell) -> bool) {
         let mut holds = std::mem::take(&mut self.holds);
-        holds.retain(|_, hold| is_over(&hold.cell).then(|| self.settle(&hold.cell)).is_none());
+        holds.retain(|_, hold| {
+            let has_ended = is_over(&hold.cell);
+            if has_ended {
+                self.settle(&hold.cell);
+            }
+            !has_ended
+        });
         self.holds = holds;
     }
 
