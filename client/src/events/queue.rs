@@ -56,7 +56,8 @@ pub fn event_queue(filter: EventFilter) -> (EventSender, EventReceiver) {
     let (sender, events) = mpsc::channel(EVENTS_MAX);
     let receiver =
         EventReceiver { events, dropped: Arc::default(), delivered: CancellationToken::new() };
-    let (dropped, delivered) = (receiver.dropped.clone(), receiver.delivered.clone());
+    let dropped = receiver.dropped.clone();
+    let delivered = receiver.delivered.clone();
     (EventSender { events: sender, filter, dropped, delivered }, receiver)
 }
 

@@ -29,7 +29,9 @@ impl Reporter {
             token: cell.token,
             waited,
         });
-        let (name, token) = (cell.name(), cell.token.get());
+
+        let name = cell.name();
+        let token = cell.token.get();
         log!(self.log, DEBUG, [name], name, token, ?waited, "lock acquired");
     }
 
@@ -44,7 +46,9 @@ impl Reporter {
     ) -> HoldEffects {
         let effects = self.apply_unlogged(now, cell, event, why_expired);
 
-        let (name, token, held) = (cell.name(), cell.token.get(), cell.granted.until(now));
+        let name = cell.name();
+        let token = cell.token.get();
+        let held = cell.granted.until(now);
         match (effects.report, cell.detail().unwrap_or_default()) {
             (None | Some(LostReason::ClientClosed), _) => {}
             (Some(LostReason::Released), _) => {
@@ -72,8 +76,10 @@ impl Reporter {
     ) -> HoldEffects {
         let (_, effects) = cell.apply_explained(event, |reason| explain(cell, reason, why_expired));
 
-        let (names, token, held) =
-            (|| cell.lock.names.clone(), cell.token, cell.granted.until(now));
+        let token = cell.token;
+        let held = cell.granted.until(now);
+        // These are closures, so that nothing is copied if no queue wants the event.
+        let names = || cell.lock.names.clone();
         let detail = || cell.detail().unwrap_or_default().to_owned();
         match effects.report {
             None => {}
