@@ -68,8 +68,9 @@ impl LockGuard {
         work: impl FnOnce(CancellationToken) -> T + Send + 'static,
     ) -> Result<T, Error> {
         let waiting = async {
-            let (mut running, cell, stop) =
-                (self.begin_work()?, self.cell.clone(), self.cancellation_token());
+            let mut running = self.begin_work()?;
+            let cell = self.cell.clone();
+            let stop = self.cancellation_token();
             let _stops_on_drop = stop.clone().drop_guard();
             let span = tracing::Span::current();
 
@@ -104,12 +105,11 @@ fn spawn(task: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let task = Arc::new(Mutex::new(Some(task)));
     let take = move || task.lock().ok()?.take();
     let take_back = take.clone();
+    let submit = || runtime.spawn_blocking(move || take().map(|task| task()));
 
     // tokio panics if it cannot start a thread. Before 1.55, it also leaves the task queued, where
     // it would keep the lock held.
-    match catch_unwind(AssertUnwindSafe(|| {
-        runtime.spawn_blocking(move || take().map(|task| task()))
-    })) {
+    match catch_unwind(AssertUnwindSafe(submit)) {
         Err(_) if take_back().is_some() => {
             Err(io::Error::other("tokio cannot start a blocking thread"))
         }

@@ -54,7 +54,10 @@ impl Work {
         handle: KeeperHandle,
     ) -> Result<Work, Error> {
         cell.observe()?;
-        cell.apply(HoldEvent::WorkBegan).0.stop().map_or(Ok(()), Err)?;
+        let (hold, _) = cell.apply(HoldEvent::WorkBegan);
+        if let Some(reason) = hold.stop() {
+            return Err(reason.into());
+        }
         Ok(Work { cell, request, handle, is_complete: false, is_suspended: false })
     }
 
