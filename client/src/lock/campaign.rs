@@ -42,7 +42,8 @@ impl LockBuilder {
 
             // The client's background thread times the pause, because the caller's runtime may have
             // no timers.
-            let (request, limit) = (self.handle.next_request(), wait_left());
+            let request = self.handle.next_request();
+            let limit = wait_left();
             let pause = self.handle.ask(|reply| KeeperCommand::Pause { request, limit, reply });
             unless_stopped(self.stop.clone(), pause).await?;
 
