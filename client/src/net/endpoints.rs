@@ -153,13 +153,18 @@ impl EndpointRotation {
 
     /// [`choose`](Self::choose) skips an endpoint while it is being dialed.
     pub(crate) fn set_dialing(&mut self, target: &ConnectTarget, dialing: bool) {
-        self.at(target).into_iter().for_each(|known| known.dialing = dialing);
+        if let Some(known) = self.at(target) {
+            known.dialing = dialing;
+        }
     }
 
     /// The names to look up now.
     pub(crate) fn take_due_names(&mut self) -> Vec<String> {
         let are_due = std::mem::take(&mut self.names_are_due);
-        self.names.iter().filter(|_| are_due).map(|name| name.name.clone()).collect()
+        if !are_due {
+            return Vec::new();
+        }
+        self.names.iter().map(|name| name.name.clone()).collect()
     }
 
     /// Stores the result of a lookup, and removes addresses that the name no longer has. Returns
@@ -205,7 +210,9 @@ impl EndpointRotation {
     ) -> Option<ConnectTarget> {
         let wanted = |target: &ConnectTarget| avoid != Some(target.address.as_str());
         if let Some(target) = self.hint.take().filter(wanted) {
-            self.at(&target).into_iter().for_each(|known| known.tried = true);
+            if let Some(known) = self.at(&target) {
+                known.tried = true;
+            }
             return Some(target);
         }
 
@@ -228,14 +235,16 @@ impl EndpointRotation {
     /// Marks the endpoint as untried. Called when its attempt is aborted because another endpoint
     /// connected first.
     pub(crate) fn not_tried(&mut self, target: &ConnectTarget) {
-        self.at(target).into_iter().for_each(|known| known.tried = false);
+        if let Some(known) = self.at(target) {
+            known.tried = false;
+        }
     }
 
     /// Chooses the endpoint for the standby connection, which is kept ready for a failover. Rotates
     /// on every call, because the previous choice may be down.
     pub(crate) fn choose_standby(&mut self, in_use: &str) -> Option<ConnectTarget> {
-        let in_turn = (0..self.known.len()).map(|i| (self.next_standby + i) % self.known.len());
-        let index = in_turn.into_iter().find(|&i| self.known[i].target.address != in_use)?;
+        let mut in_turn = (0..self.known.len()).map(|i| (self.next_standby + i) % self.known.len());
+        let index = in_turn.find(|&i| self.known[i].target.address != in_use)?;
         self.next_standby = (index + 1) % self.known.len();
         Some(self.known[index].target.clone())
     }
@@ -262,14 +271,16 @@ impl EndpointRotation {
     /// Without that exception, two servers that point to each other would be retried forever.
     fn note_leader(&mut self, leader: &str, avoid: Option<&str>) {
         let leader = leader.strip_prefix("http://").unwrap_or(leader);
-        let target = match self.find(leader) {
-            Some(known) => Some(&known.target).filter(|_| known.is_untried()).cloned(),
-            None => self.cluster.is_some().then(|| ConnectTarget::named(leader)),
-        };
+        if leader.is_empty() {
+            return;
+        }
 
-        if let Some(target) = target.filter(|_| !leader.is_empty())
-            && avoid != Some(target.address.as_str())
-        {
+        let target = match self.find(leader) {
+            Some(known) if known.is_untried() => known.target.clone(),
+            None if self.cluster.is_some() => ConnectTarget::named(leader),
+            _ => return,
+        };
+        if avoid != Some(target.address.as_str()) {
             self.hint = Some(target);
         }
     }
@@ -334,7 +345,9 @@ impl EndpointRotation {
 
     /// Clears the last failure of an endpoint that works.
     pub(crate) fn serves(&mut self, target: &ConnectTarget) {
-        self.at(target).into_iter().for_each(|known| known.failure = None);
+        if let Some(known) = self.at(target) {
+            known.failure = None;
+        }
     }
 
     /// Starts a round: every endpoint can be tried again.

@@ -71,12 +71,11 @@ impl TlsFiles {
     pub fn read(directory: &Path) -> io::Result<TlsFiles> {
         let read = |name: &str| match crate::system::small_file::read(&directory.join(name)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(wrong(name, error)),
             // Windows editors prepend a byte order mark, which would hide the first PEM block.
-            read => read
-                .map(|pem| {
-                    Some(pem.strip_prefix(BYTE_ORDER_MARK).map(<[u8]>::to_vec).unwrap_or(pem))
-                })
-                .map_err(|error| wrong(name, error)),
+            Ok(pem) => {
+                Ok(Some(pem.strip_prefix(BYTE_ORDER_MARK).map(<[u8]>::to_vec).unwrap_or(pem)))
+            }
         };
 
         Ok(TlsFiles {
@@ -214,9 +213,11 @@ pub fn is_signed_by(certificate: &str, ca: &str) -> io::Result<bool> {
 /// Parses all PEM blocks of type `T`, skipping other types. Fails if there are none.
 fn items<T: PemObject>(file: &str, pem: &[u8]) -> io::Result<Vec<T>> {
     let items: Result<Vec<T>, _> = T::pem_slice_iter(pem).collect();
-    let items = items
-        .and_then(|items| if items.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(items) });
-    items.map_err(|error| unreadable(file, &error))
+    let items = items.map_err(|error| unreadable(file, &error))?;
+    if items.is_empty() {
+        return Err(unreadable(file, &pem::Error::NoItemsFound));
+    }
+    Ok(items)
 }
 
 /// Describes a PEM parse error without its original message, which may quote the private key.
@@ -304,10 +305,8 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
         let is_due = self.loaded().next_read.take_if(|at| *at <= Instant::now()).is_some();
         if is_due {
             let directory = self.clone();
-
-            if let Ok(Err(_)) =
-                timeout(READ_LIMIT, crate::system::blocking::run(move || directory.reload())).await
-            {
+            let reload = crate::system::blocking::run(move || directory.reload());
+            if let Ok(Err(_)) = timeout(READ_LIMIT, reload).await {
                 // No thread could be started for the reload, so let the next connection retry.
                 self.loaded().next_read = Some(Instant::now());
             }
@@ -331,7 +330,11 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
                 files.check_complete(&loaded.files)?;
                 files != loaded.files
             };
-            is_new.then(|| (self.make)(&files).map(|config| (files, config))).transpose()
+            if !is_new {
+                return Ok(None);
+            }
+            let config = (self.make)(&files)?;
+            Ok(Some((files, config)))
         });
 
         let mut loaded = self.loaded();
@@ -342,7 +345,8 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
             Ok(new) => {
                 loaded.rejection = None;
                 if let Some((files, config)) = new {
-                    (loaded.files, loaded.config) = (files, config);
+                    loaded.files = files;
+                    loaded.config = config;
                     drop(loaded);
                     tracing::info!(folder = %self.path.display(), "reloaded TLS certificates");
                 }
@@ -382,7 +386,8 @@ where
     F: Future<Output = Arc<TlsConfig>> + Send + 'static,
 {
     Arc::new(move |target| {
-        let (dial, config) = (dial.clone(), config());
+        let dial = dial.clone();
+        let config = config();
         Box::pin(async move {
             let name = server_name(&target.name)?;
             connect(dial(target).await?, config.await, name).await

@@ -191,11 +191,8 @@ async fn greet(
     // tonic calls the connector again after the connection closes. That call fails, so tonic never
     // reconnects by itself.
     let connector = tower::service_fn(move |_: http::Uri| {
-        ready(
-            connection
-                .take()
-                .ok_or_else(|| io::Error::new(io::ErrorKind::NotConnected, "disconnected")),
-        )
+        let disconnected = || io::Error::new(io::ErrorKind::NotConnected, "disconnected");
+        ready(connection.take().ok_or_else(disconnected))
     });
     let channel = endpoint.connect_with_connector(connector).await;
 
@@ -313,15 +310,16 @@ pub(crate) async fn open(conn: Conn) -> Result<AcceptedStream, ServerFailure> {
     let response = conn.client().session(ReceiverStream::new(requests)).await;
     let response = response.map_err(ServerFailure::from_status)?;
 
-    if !text(response.metadata(), "content-type")
-        .is_some_and(|kind| kind.starts_with("application/grpc"))
-    {
+    let content_type = text(response.metadata(), "content-type");
+    let is_grpc = content_type.is_some_and(|kind| kind.starts_with("application/grpc"));
+    if !is_grpc {
         return Err(ServerFailure::new(
             "the response is not gRPC; this may be a proxy with no healthy server or without HTTP/2",
         ));
     }
 
-    let [cluster, leader] = [CLUSTER_ID_KEY, LEADER_KEY].map(|key| text(response.metadata(), key));
+    let cluster = text(response.metadata(), CLUSTER_ID_KEY);
+    let leader = text(response.metadata(), LEADER_KEY);
     Ok(AcceptedStream { conn, cluster, leader, outbound, inbound: Inbound(response.into_inner()) })
 }
 
@@ -393,7 +391,8 @@ async fn watch(
         .map_err(CallFailure::from_status)?;
     check_cluster(response.metadata(), cluster)?;
 
-    let (mut messages, mut begins) = (response.into_inner(), true);
+    let mut messages = response.into_inner();
+    let mut begins = true;
     loop {
         let message = timeout(WATCH_SILENCE_MAX, messages.message()).await.map_err(silence)?;
         let ended = || CallFailure::Again(ServerFailure::new("the server closed the watch stream"));

@@ -299,7 +299,8 @@ pub(crate) fn event(event: v1::SessionEvent) -> Option<ServerEvent> {
             number: Number(m.number),
         },
         Wire::Outcome(m) => {
-            let (session, ticket) = (SessionId(m.session), Ticket(m.ticket));
+            let session = SessionId(m.session);
+            let ticket = Ticket(m.ticket);
             match outcome(m.outcome?) {
                 Ok(outcome) => ServerEvent::Outcome { session, ticket, outcome },
                 Err(why) => ServerEvent::Revoked { session, ticket, why },
