@@ -148,9 +148,9 @@ pub type Connection = Box<dyn ByteStream>;
 /// vice versa.
 pub fn is_missed<'a>(silent: &str, mut responsive: impl Iterator<Item = &'a str>) -> bool {
     let is_v6 = |address: &str| address.contains('[');
-    responsive.next().is_none_or(|first| {
-        is_v6(first) == is_v6(silent) || responsive.any(|other| is_v6(other) == is_v6(silent))
-    })
+    let is_same_family = |address: &str| is_v6(address) == is_v6(silent);
+    let Some(first) = responsive.next() else { return true };
+    is_same_family(first) || responsive.any(is_same_family)
 }
 
 /// Resolves `host:port`, returning the addresses in the system's order of preference. The host may
@@ -256,9 +256,11 @@ pub(crate) fn start(
             std::thread::Builder::new().name("raftlock-keeper".into()).spawn(move || {
                 let runtime =
                     tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build();
-                let _ = started.send(
-                    runtime.as_ref().map(drop).map_err(|error| io::Error::from(error.kind())),
-                );
+                let built = match &runtime {
+                    Ok(_) => Ok(()),
+                    Err(error) => Err(io::Error::from(error.kind())),
+                };
+                let _ = started.send(built);
 
                 if let Ok(runtime) = runtime {
                     runtime.block_on(keeper);

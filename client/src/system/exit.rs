@@ -122,8 +122,15 @@ pub(crate) fn have_all_done(stage: EndStage) -> bool {
     let Some(keepers) = keepers() else { return true };
     let own = keepers.iter().filter(|(process, _)| *process == ProcessId::current());
     let own = own.filter_map(|(_, keeper)| keeper.upgrade());
+
     // Do not short-circuit, because every keeper must receive the request.
-    own.filter(|keeper| !keeper.has_done(stage)).count() == 0
+    let mut all_done = true;
+    for keeper in own {
+        if !keeper.has_done(stage) {
+            all_done = false;
+        }
+    }
+    all_done
 }
 
 /// The exit handler.

@@ -89,12 +89,11 @@ impl Log {
     pub(crate) fn write(&self, level: Level, line: impl FnOnce() + Send + 'static) {
         let Some(lines) = &self.lines else { return line() };
         let has_room = level <= Level::INFO || lines.capacity() > LINES_MAX / 2;
-        match lines.try_reserve().ok().filter(|_| has_room) {
-            Some(slot) => {
-                self.counts.unwritten.fetch_add(1, Ordering::Relaxed);
-                slot.send(Box::new(line));
-            }
-            None => _ = self.counts.dropped.fetch_add(1, Ordering::Relaxed),
+        if has_room && let Ok(slot) = lines.try_reserve() {
+            self.counts.unwritten.fetch_add(1, Ordering::Relaxed);
+            slot.send(Box::new(line));
+        } else {
+            self.counts.dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
 

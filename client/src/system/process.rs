@@ -47,8 +47,8 @@ impl Page {
     fn map() -> Option<Page> {
         const LEN: usize = size_of::<AtomicU64>();
 
-        let (access, kind) =
-            (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
+        let access = libc::PROT_READ | libc::PROT_WRITE;
+        let kind = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
         // SAFETY: a new anonymous mapping, placed by the kernel, touches no memory that is in use.
         let at = unsafe { libc::mmap(std::ptr::null_mut(), LEN, access, kind, -1, 0) };
         if at == libc::MAP_FAILED {

@@ -64,10 +64,11 @@ impl SteadyClock {
 
 impl Span {
     fn advance(&mut self, counts: ClockChoice, now: [Duration; 2]) -> Duration {
-        let [first, second] = [0, 1].map(|at| now[at].saturating_sub(self.began[at]));
+        let slewed = now[0].saturating_sub(self.began[0]);
+        let raw = now[1].saturating_sub(self.began[1]);
         let passed = match counts {
-            ClockChoice::AtLeast => first.max(second),
-            ClockChoice::AtMost => first.min(second),
+            ClockChoice::AtLeast => slewed.max(raw),
+            ClockChoice::AtMost => slewed.min(raw),
         };
 
         let time = self.before + passed;
