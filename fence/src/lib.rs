@@ -9,7 +9,8 @@
 //! ```
 //! use raftlock_fence::{Fenced, FencingToken};
 //!
-//! let (frozen, next) = (FencingToken::from(33), FencingToken::from(34));
+//! let frozen = FencingToken::from(33);
+//! let next = FencingToken::from(34);
 //! let charges = Fenced::new(Vec::new());
 //! charges.lock(next)?.push("payment 1");
 //! assert_eq!(
