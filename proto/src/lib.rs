@@ -39,8 +39,9 @@ const SHOWN_MAX: usize = 1_000;
 impl v1::GetLockResponse {
     /// How many more holders and waiters must be fetched, up to a total of [`SHOWN_MAX`] of each.
     fn missing(&self) -> [usize; 2] {
-        [(self.holder_count, self.holders.len()), (self.queue_length, self.waiters.len())]
-            .map(|(count, have)| SHOWN_MAX.min(count as usize).saturating_sub(have))
+        let holders = SHOWN_MAX.min(self.holder_count as usize).saturating_sub(self.holders.len());
+        let waiters = SHOWN_MAX.min(self.queue_length as usize).saturating_sub(self.waiters.len());
+        [holders, waiters]
     }
 
     /// Returns the request for the next page of holders and waiters, or `None` if this response has
