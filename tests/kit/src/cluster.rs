@@ -94,11 +94,8 @@ impl Cluster {
         let environment =
             (self.environment)(at, Environment { net: Arc::new(net), ..Environment::default() });
 
-        self.nodes[at] = Some(
-            Node::start_on_its_own_runtime(config, environment)
-                .await
-                .expect("failed to start the server"),
-        );
+        let started = Node::start_on_its_own_runtime(config, environment).await;
+        self.nodes[at] = Some(started.expect("failed to start the server"));
     }
 
     /// Simulates a crash: the server stops without writing anything further or notifying its peers.
@@ -127,7 +124,11 @@ impl Cluster {
 
     /// Partitions a server from all other servers.
     pub fn isolate(&self, at: usize) {
-        (0..self.configs.len()).filter(|other| *other != at).for_each(|other| self.cut(at, other));
+        for other in 0..self.configs.len() {
+            if other != at {
+                self.cut(at, other);
+            }
+        }
     }
 
     /// Heals all partitions.

@@ -152,9 +152,10 @@ impl Servers {
         wait::eventually("a leader is elected", async || {
             for at in 0..self.children.len() {
                 let status = self.status(at).await;
-                if status.is_some_and(|status| {
+                let is_leader = status.is_some_and(|status| {
                     status.ready && status.node.is_some_and(|node| node.role == "leader")
-                }) {
+                });
+                if is_leader {
                     return Some(at);
                 }
             }

@@ -202,7 +202,9 @@ impl AsyncRead for FaultyConnection {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.cut.poll(cx) | self.deaf.poll(cx) {
+        let is_cut = self.cut.poll(cx);
+        let is_deaf = self.deaf.poll(cx);
+        if is_cut || is_deaf {
             return Poll::Pending;
         }
         Pin::new(&mut self.wire).poll_read(cx, buf)
@@ -215,8 +217,10 @@ impl AsyncWrite for FaultyConnection {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
+        let is_cut = self.cut.poll(cx);
+        let is_muted = self.mute.poll(cx);
         // Report success, because a sender cannot tell that a packet was lost.
-        if self.cut.poll(cx) | self.mute.poll(cx) {
+        if is_cut || is_muted {
             return Poll::Ready(Ok(buf.len()));
         }
 
