@@ -49,7 +49,8 @@ async fn schedule(client: &Client) -> Result<()> {
     let cron = Cron::from_str(CRON)?;
     loop {
         let due = cron.find_next_occurrence(&Utc::now(), false)?;
-        tokio::time::sleep((due - Utc::now()).to_std().unwrap_or_default()).await;
+        let until_due = (due - Utc::now()).to_std().unwrap_or_default();
+        tokio::time::sleep(until_due).await;
 
         // All runs use the same lock name, which keeps them from overlapping.
         let run =

@@ -35,7 +35,8 @@ async fn work(address: &str, token: FencingToken) {
 /// Observes the election without taking part.
 async fn follow(endpoints: &str) -> Result<()> {
     let client = Client::connect(endpoints).await?;
-    let (mut scheduler, mut known) = (client.watch("scheduler"), None);
+    let mut scheduler = client.watch("scheduler");
+    let mut known = None;
 
     loop {
         let lock = scheduler.next().await?;

@@ -106,14 +106,12 @@ pub fn record(db: &mut Connection, id: i64, token: i64, is_approved: bool) -> Re
     let update =
         "UPDATE payments SET state = ?3 WHERE id = ?1 AND token = ?2 AND state = 'charging'";
     let transaction = db.transaction()?; // rolls back on an error
-    ensure!(
-        transaction.execute(update, (id, token, state))? == 1,
-        "the claim on payment {id} is stale"
-    );
+    let updated_rows = transaction.execute(update, (id, token, state))?;
+    ensure!(updated_rows == 1, "the claim on payment {id} is stale");
 
     if is_approved {
-        transaction
-            .execute("INSERT INTO ledger SELECT id, cents FROM payments WHERE id = ?1", [id])?;
+        let insert = "INSERT INTO ledger SELECT id, cents FROM payments WHERE id = ?1";
+        transaction.execute(insert, [id])?;
     }
     Ok(transaction.commit()?)
 }

@@ -32,7 +32,8 @@ pub async fn continue_in_three_processes() -> Result<()> {
 }
 
 async fn supervise() -> Result<()> {
-    let (servers, staged) = (raftlock_examples::Servers::find().await, tempfile::tempdir()?);
+    let servers = raftlock_examples::Servers::find().await;
+    let staged = tempfile::tempdir()?;
 
     let (output, stdout) = io::pipe()?;
     let runs = tokio::task::spawn_blocking(|| {
@@ -89,8 +90,10 @@ pub async fn crash_or_stall() -> Result<()> {
 }
 
 fn is_first(failure: &str) -> Result<bool> {
-    match fs::File::create_new(Path::new(&env::var(STAGED)?).join(failure)) {
+    let marker = Path::new(&env::var(STAGED)?).join(failure);
+    match fs::File::create_new(marker) {
+        Ok(_) => Ok(true),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
-        created => Ok(created.map(|_| true)?),
+        Err(error) => Err(error.into()),
     }
 }

@@ -84,16 +84,16 @@ impl Shop {
     async fn compete(self: &Arc<Self>) -> Result<()> {
         let mut processors = JoinSet::new();
         for number in 1..=3 {
-            let (shop, locks) =
-                (self.clone(), self.processor(number, raftlock::DEFAULT_TTL).await?);
+            let shop = self.clone();
+            let locks = self.processor(number, raftlock::DEFAULT_TTL).await?;
             processors.spawn(async move {
                 for id in 1..=CONTENDED {
                     let payment = retry(|| pay(&locks, &shop.db, &shop.provider, id)).await?;
                     ensure!(payment == Payment::Charged, "payment {id}: {payment:?}");
 
                     let transfer_id = format!("transfer:{id}");
-                    retry(|| transfer(&locks, &shop.db, &transfer_id, (id % 3, (id + 1) % 3), 10))
-                        .await?;
+                    let accounts = (id % 3, (id + 1) % 3);
+                    retry(|| transfer(&locks, &shop.db, &transfer_id, accounts, 10)).await?;
                 }
 
                 locks.close().await; // waits for the cluster to confirm all releases
@@ -119,8 +119,8 @@ impl Shop {
         event: impl Future<Output = ()>,
     ) -> Result<()> {
         let locks = self.processor(1, ttl).await?;
-        let (delay, mut calls) =
-            (self.provider.responses.write().await, self.provider.calls.subscribe());
+        let delay = self.provider.responses.write().await;
+        let mut calls = self.provider.calls.subscribe();
 
         let token = || async {
             let lock = locks.get(format!("payment:{id}")).await?;
@@ -149,8 +149,8 @@ impl Shop {
     /// Takes the steps of `pay` one by one. Like a paused process, the holder neither renews nor
     /// checks its lease.
     async fn pause_holder(&self) -> Result<()> {
-        let (paused, next) =
-            (self.processor(1, SHORT_TTL).await?, self.processor(2, SHORT_TTL).await?);
+        let paused = self.processor(1, SHORT_TTL).await?;
+        let next = self.processor(2, SHORT_TTL).await?;
 
         let key = format!("payment:{STALE}");
         let guard = paused.lock(&key).auto_renew(false).wait(Duration::from_secs(5)).await?;
@@ -173,7 +173,9 @@ impl Shop {
     }
 
     async fn reconcile(&self) -> Result<()> {
-        let (charges, db) = (self.provider.charges.lock().await, self.db.lock().await);
+        let charges = self.provider.charges.lock().await;
+        let db = self.db.lock().await;
+
         let mut totals =
             db.prepare("SELECT 'payment:' || payment, sum(cents) FROM ledger GROUP BY payment")?;
         let ledger: BTreeMap<String, i64> = totals

@@ -69,14 +69,9 @@ impl Service {
         let is_approved = response.context("the provider failed")?;
 
         let state = if is_approved { "charged" } else { "declined" };
-        if query(RECORD)
-            .bind(id)
-            .bind(token)
-            .bind(state)
-            .fetch_all(&self.database)
-            .await?
-            .is_empty()
-        {
+        let record = query(RECORD).bind(id).bind(token).bind(state);
+        let is_recorded = !record.fetch_all(&self.database).await?.is_empty();
+        if !is_recorded {
             return self.final_state(id).await;
         }
         Ok(if is_approved { Payment::Charged } else { Payment::Declined })

@@ -23,26 +23,19 @@ impl Service {
         let settled = election.lead(async |term| {
             let token = i64::from(term.token());
             while !stop.is_cancelled() {
-                let Some((id, cents)) =
-                    timeout(DATABASE_TIMEOUT, self.claim_settlement(token)).await??
-                else {
+                let claimed = timeout(DATABASE_TIMEOUT, self.claim_settlement(token)).await??;
+                let Some((id, cents)) = claimed else {
                     sleep(Duration::from_millis(200)).await;
                     continue;
                 };
 
-                timeout(
-                    PROVIDER_TIMEOUT,
-                    self.provider.pay_out(&format!("settlement:{id}"), cents),
-                )
-                .await??;
+                let key = format!("settlement:{id}");
+                timeout(PROVIDER_TIMEOUT, self.provider.pay_out(&key, cents)).await??;
 
                 let record =
                     "UPDATE settlements SET ended = clock_timestamp() WHERE id = $1 AND token = $2";
-                timeout(
-                    DATABASE_TIMEOUT,
-                    query(record).bind(id).bind(token).execute(&self.database),
-                )
-                .await??;
+                let record = query(record).bind(id).bind(token);
+                timeout(DATABASE_TIMEOUT, record.execute(&self.database)).await??;
             }
             Ok(())
         });
