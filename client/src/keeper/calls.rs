@@ -182,13 +182,8 @@ impl Keeper {
                 if self.closing.is_none() || self.calls.contains_key(&request) =>
             {
                 let limit = limit.unwrap_or(self.connect_timeout);
-                self.end_hold(
-                    now,
-                    request,
-                    action,
-                    keep,
-                    reply.map(|reply| (reply, now.at + limit)),
-                );
+                let reply = reply.map(|reply| (reply, now.at + limit));
+                self.end_hold(now, request, action, keep, reply);
             }
             // Dropping the command's reply channel tells the caller that the client is closed.
             KeeperCommand::End { .. } => {}
@@ -226,11 +221,8 @@ impl Keeper {
             KeeperCommand::Pause { request, limit, reply } => {
                 // Add jitter, because a cluster that is out of capacity rejects all election
                 // candidates at the same time.
-                let pause = self
-                    .streams
-                    .random
-                    .around(CAPACITY_PAUSE, 0.5)
-                    .min(limit.unwrap_or(Duration::MAX));
+                let jittered = self.streams.random.around(CAPACITY_PAUSE, 0.5);
+                let pause = jittered.min(limit.unwrap_or(Duration::MAX));
 
                 self.begin(now, request, CallState::Pausing { reply });
                 self.set_timer(request, now.at + pause, Timer::PauseEnd);
@@ -278,13 +270,19 @@ impl Keeper {
             ) => drop(reply.send(result)),
             Some(CallState::Releasing { reply, cell, marks_done }) => {
                 self.report_release(&cell, marks_done, &result);
-                drop(reply.map(|reply| reply.send(result)));
+                if let Some(reply) = reply {
+                    let _ = reply.send(result);
+                }
             }
             Some(CallState::Acquiring { reply, .. }) => {
-                drop(result.map_err(|error| reply.send(Err(error))))
+                if let Err(error) = result {
+                    let _ = reply.send(Err(error));
+                }
             }
             Some(CallState::Reading { reply, .. }) => {
-                drop(result.map_err(|error| reply.send(Err(error))))
+                if let Err(error) = result {
+                    let _ = reply.send(Err(error));
+                }
             }
             Some(CallState::Holding { .. }) | None => {}
         }
@@ -324,9 +322,10 @@ impl Keeper {
         for request in self.calls_that(|state| matches!(state, CallState::Acquiring { .. })) {
             let call = self.calls.get_mut(&request).map(|call| &mut call.state);
             let Some(CallState::Acquiring { slot, wanted, .. }) = call else { continue };
-            let (asked, waits) =
-                (std::mem::replace(slot, Slot::NONE), wanted.wait != Some(Duration::ZERO));
-            self.abandon(asked, request);
+            let previous_slot = std::mem::replace(slot, Slot::NONE);
+            let waits = wanted.wait != Some(Duration::ZERO);
+
+            self.abandon(previous_slot, request);
             if !waits {
                 self.not_acquired(request, LockContention::default(), Vec::new());
             }
@@ -349,9 +348,10 @@ impl Keeper {
 
     /// Fails all calls, except held locks and releases.
     pub(super) fn end_calls(&mut self) {
-        for request in self.calls_that(|state| {
+        let must_fail = |state: &CallState| {
             state.hold().is_none() && !matches!(state, CallState::Releasing { .. })
-        }) {
+        };
+        for request in self.calls_that(must_fail) {
             // Dropping the call's reply channel tells the caller that the client is closed.
             if let Some(CallState::Acquiring { slot, .. }) = self.finish(request) {
                 self.abandon(slot, request);
@@ -364,11 +364,11 @@ impl Keeper {
     pub(super) fn fire_timers(&mut self, now: Now) {
         while let Some((at, due)) = self.timers.take_due(now.at) {
             for (request, timer) in due {
-                let set = self.calls.get_mut(&request).map(|call| &mut call.timers);
-                let index =
-                    set.as_ref().and_then(|set| set.iter().position(|set| *set == (at, timer)));
-                if let Some((set, index)) = set.zip(index) {
-                    set.swap_remove(index);
+                // An earlier timer of this group may have completed the call, or cleared this timer.
+                if let Some(call) = self.calls.get_mut(&request)
+                    && let Some(index) = call.timers.iter().position(|set| *set == (at, timer))
+                {
+                    call.timers.swap_remove(index);
                     self.on_timer(now, request, timer);
                 }
             }
@@ -383,10 +383,14 @@ impl Keeper {
                 self.set_timer(request, now.at + self.connect_timeout, timer);
             }
             (Timer::Contact | Timer::Limit, _) => {
-                let since = self.streams.awaited_dns_until(now.at).filter(|_| self.waits_for_dns);
-                match since.map(|since| since + self.connect_timeout).filter(|end| *end > now.at) {
-                    Some(end) => self.set_timer(request, end, timer),
-                    None => self.unavailable(now, request),
+                // The connect timeout may count only from the end of the first DNS lookups.
+                if self.waits_for_dns
+                    && let Some(since) = self.streams.awaited_dns_until(now.at)
+                    && since + self.connect_timeout > now.at
+                {
+                    self.set_timer(request, since + self.connect_timeout, timer);
+                } else {
+                    self.unavailable(now, request);
                 }
             }
             (Timer::WaitEnd, CallState::Acquiring { slot, .. }) => {
@@ -421,7 +425,8 @@ impl Keeper {
             return;
         };
 
-        let (slot, is_queued) = (*slot, position.is_some() || self.exit_stage.is_some());
+        let slot = *slot;
+        let is_queued = position.is_some() || self.exit_stage.is_some();
         let rate_limited =
             self.sessions.get(slot).and_then(|session| session.tickets.rate_limited(request));
         if is_queued {
@@ -452,7 +457,9 @@ impl Keeper {
         match call.state {
             CallState::Releasing { ref mut reply, ref cell, .. } => {
                 self.reporter.apply(self.turn, cell, HoldEvent::Settled(LostReason::Released), "");
-                drop(reply.take().map(|reply| reply.send(Err(error))));
+                if let Some(reply) = reply.take() {
+                    let _ = reply.send(Err(error));
+                }
                 return;
             }
             CallState::Acquiring { slot, .. } => self.abandon(slot, request),
@@ -471,13 +478,12 @@ impl Keeper {
 
     /// Sends the unsent reads over the current connection, whose cluster ID has been verified.
     pub(super) fn send_reads(&mut self, now: Now) {
-        let (Some(stream), Some(cluster)) =
-            (&self.streams.current, &self.streams.endpoints.cluster)
-        else {
-            return;
-        };
+        let Some(stream) = &self.streams.current else { return };
+        let Some(cluster) = &self.streams.endpoints.cluster else { return };
+        let id = stream.id;
+        let share = self.streams.share();
 
-        let (share, id, mut expects_response) = (self.streams.share(), stream.id, false);
+        let mut expects_response = false;
         for request in std::mem::take(&mut self.unsent_reads) {
             let call = self.calls.get_mut(&request).map(|call| &mut call.state);
             let Some(CallState::Reading { query, task, .. }) = call else { continue };
@@ -493,7 +499,7 @@ impl Keeper {
             }));
         }
 
-        if let Some(probe) = self.streams.probe_of(id).filter(|_| expects_response) {
+        if expects_response && let Some(probe) = self.streams.probe_of(id) {
             probe.asked(now.at);
         }
     }

@@ -34,7 +34,7 @@ pub(super) struct Closing {
 
 impl Closing {
     pub(super) fn wakes_at(&self) -> Option<Instant> {
-        self.callers_until.into_iter().chain(self.until).min()
+        [self.callers_until, self.until].into_iter().flatten().min()
     }
 }
 
@@ -71,8 +71,9 @@ impl Keeper {
 
             // A done mark has its own deadline: it is retried for the rest of its lease.
             let is_marking = !self.has_ended(EndStage::Work);
-            if let Some(closing) =
-                self.closing.as_mut().filter(|_| in_use.is_empty() && !is_marking)
+            if in_use.is_empty()
+                && !is_marking
+                && let Some(closing) = &mut self.closing
             {
                 closing.until = Some(now.at + CLOSE_LIMIT);
             }
@@ -88,11 +89,13 @@ impl Keeper {
 
     /// Returns the sessions that still have a lock in use.
     fn release_unused_locks(&mut self, now: Now) -> BTreeSet<Slot> {
-        let (mut in_use, mut unused) = (BTreeSet::new(), Vec::new());
+        let mut in_use = BTreeSet::new();
+        let mut unused = Vec::new();
         for request in self.calls_that(|state| state.hold().is_some()) {
             let state = &self.calls[&request].state;
             let (slot, cell) = state.hold().expect("only holds were selected");
-            match cell.apply(HoldEvent::Close).1.action {
+            let (_, effects) = cell.apply(HoldEvent::Close);
+            match effects.action {
                 // Work is running, or the hold's action is on the way to the keeper.
                 None => _ = in_use.insert(slot),
                 Some(HoldAction::Release) => {
@@ -104,6 +107,7 @@ impl Keeper {
             }
         }
 
+        // Closing a session frees its locks, so only the sessions that stay open need releases.
         let mut open: BTreeSet<Slot> = unused.iter().map(|(slot, _)| *slot).collect();
         open.retain(|&slot| in_use.contains(&slot) || self.session(slot).must_stay_open());
         for (slot, request) in unused.into_iter().filter(|(slot, _)| open.contains(slot)) {
@@ -124,17 +128,22 @@ impl Keeper {
     /// Drops the keeper, and lets `Client::close` return once the event hook and the log have
     /// received everything.
     pub(super) async fn end(mut self) {
-        let (delivered, _closing, _exit) =
-            (self.reporter.delivered(), self.closing.take(), self.exit.clone());
+        let delivered = self.reporter.delivered();
+        let _closing = self.closing.take();
+        let _exit = self.exit.clone();
+
         drop(self);
         delivered.await;
     }
 
     /// Whether any release or cancellation is still awaiting the cluster's response.
     pub(super) fn has_pending_releases(&self) -> bool {
-        self.sessions.iter().any(|session| match self.closing.is_some() && session.is_closing() {
-            true => !session.tickets.is_empty(),
-            false => session.tickets.has_pending_releases(),
+        self.sessions.iter().any(|session| {
+            if self.closing.is_some() && session.is_closing() {
+                !session.tickets.is_empty()
+            } else {
+                session.tickets.has_pending_releases()
+            }
         })
     }
 

@@ -68,10 +68,9 @@ impl<S: AsRef<str>, const N: usize> From<[S; N]> for Endpoints {
 impl Endpoints {
     /// Returns the `host:port` of each endpoint, in the order given and without duplicates.
     pub(crate) fn addresses(&self, tls: bool) -> Result<Vec<String>, Error> {
+        let endpoints = self.0.iter().flat_map(|list| list.split(',')).map(str::trim);
         let mut addresses = Vec::new();
-        for endpoint in
-            self.0.iter().flat_map(|list| list.split(',')).map(str::trim).filter(|e| !e.is_empty())
-        {
+        for endpoint in endpoints.filter(|endpoint| !endpoint.is_empty()) {
             let address = address(endpoint, tls)?;
             if !addresses.contains(&address) {
                 addresses.push(address);

@@ -34,15 +34,18 @@ impl Keeper {
             Some(CallState::Acquiring { slot, .. }) => return self.abandon(slot, request),
             Some(CallState::Holding { slot, cell }) => (slot, cell),
             // The call is a watch, or the lock was lost before the command arrived.
-            _ => return drop(reply.map(|reply| reply.send(Err(LostReason::Expired.into())))),
+            _ => {
+                if let Some(reply) = reply {
+                    let _ = reply.send(Err(LostReason::Expired.into()));
+                }
+                return;
+            }
         };
 
         // If the caller waits for a release, the cluster's response decides the report. Nobody
         // waits out a lock delay.
-        if reply.is_none()
-            || action == HoldAction::ReleaseAfterDelay
-            || cell.hold().end != Some(LostReason::Released)
-        {
+        let caller_waits = reply.is_some() && action != HoldAction::ReleaseAfterDelay;
+        if !caller_waits || cell.hold().end != Some(LostReason::Released) {
             self.settle(&cell, LostReason::Released, self.sessions.get(slot));
         }
 
@@ -50,7 +53,8 @@ impl Keeper {
             HoldAction::Release => self.abandon(slot, request),
             HoldAction::MarkDone => self.session(slot).tickets.finish(request, keep),
             HoldAction::ReleaseAfterDelay => {
-                let (name, token) = (cell.name(), cell.token.get());
+                let name = cell.name();
+                let token = cell.token.get();
                 log!(
                     self.reporter.log,
                     INFO,

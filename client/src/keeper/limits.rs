@@ -72,10 +72,12 @@ pub fn keep(keep: Duration) -> Result<(), Error> {
 }
 
 pub(crate) fn schedule(schedule: Schedule) -> Result<(), Error> {
-    let (period, gap) = (schedule.period(), schedule.gap());
+    let period = schedule.period();
     check((KEEP_MIN..=KEEP_MAX).contains(&period), || {
         format!("period must be between 1s and 366 days, got {period:?}")
     })?;
+
+    let gap = schedule.gap();
     check((1..period.as_millis()).contains(&gap.as_millis()), || {
         format!(
             "minimum gap must be at least 1ms and less than the period ({period:?}), got {gap:?}"

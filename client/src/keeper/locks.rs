@@ -35,12 +35,11 @@ impl Keeper {
         reply: ReplySender<Acquired>,
     ) {
         // An exiting process sends nothing, and acts as if the lock were held elsewhere.
-        let (wait, is_exiting) = (wanted.wait, self.exit_stage.is_some());
-        self.begin(
-            now,
-            request,
-            CallState::Acquiring { slot: Slot::NONE, wanted, position: None, reply },
-        );
+        let is_exiting = self.exit_stage.is_some();
+
+        let wait = wanted.wait;
+        let state = CallState::Acquiring { slot: Slot::NONE, wanted, position: None, reply };
+        self.begin(now, request, state);
 
         match wait {
             Some(Duration::ZERO) if is_exiting => {
@@ -86,16 +85,20 @@ impl Keeper {
     }
 
     fn slot_for(&mut self, kind: LeaseUse, terms: LeaseTerms) -> Slot {
-        if let Some(&slot) = self.shared.get(&terms).filter(|_| kind == LeaseUse::Shared) {
+        if kind == LeaseUse::Shared
+            && let Some(&slot) = self.shared.get(&terms)
+        {
             return slot;
         }
 
         let slot = self.next_slot();
-        let (secret, owner, clock) =
-            (self.streams.random.secret(), self.owner.clone(), self.clock.clone());
+        let secret = self.streams.random.secret();
+        let owner = self.owner.clone();
+        let clock = self.clock.clone();
         let endpoints = self.streams.endpoints.len() as u32;
-        self.sessions
-            .insert(slot, ClientSession::new(kind, terms, secret, owner, clock, endpoints));
+        let session = ClientSession::new(kind, terms, secret, owner, clock, endpoints);
+
+        self.sessions.insert(slot, session);
 
         if kind == LeaseUse::Shared {
             self.shared.insert(terms, slot);
@@ -127,7 +130,8 @@ impl Keeper {
         reply: ReplySender<()>,
     ) {
         let Some((slot, _)) = self.live_hold(guard) else {
-            return drop(reply.send(Err(LostReason::Expired.into())));
+            let _ = reply.send(Err(LostReason::Expired.into()));
+            return;
         };
         self.begin_limited(now, request, CallState::Updating { slot, reply });
 
@@ -185,7 +189,8 @@ impl Keeper {
     pub(super) fn log_outage(&mut self, now: Now) {
         if self.sessions.is_empty() {
             // Without sessions, the client stops reconnecting, so it cannot track an outage.
-            (self.logged_outage, self.streams.silent_since) = (None, None);
+            self.logged_outage = None;
+            self.streams.silent_since = None;
         }
         if self.is_paused(now) && self.logged_outage.is_none() {
             // A deliberate pause before reconnecting (see `spread.rs`) is not an outage.
@@ -248,9 +253,10 @@ impl Keeper {
         if let Some(Call { started, state: CallState::Acquiring { position: known, .. }, .. }) =
             self.calls.get_mut(&request)
         {
-            let (is_first, at) = (known.replace(position).is_none(), *started + OWN_LOCK_WAIT);
-            if is_first && !self.warned_of_own_lock {
-                self.set_timer(request, at, Timer::OwnLock);
+            let is_newly_queued = known.replace(position).is_none();
+            let check_at = *started + OWN_LOCK_WAIT;
+            if is_newly_queued && !self.warned_of_own_lock {
+                self.set_timer(request, check_at, Timer::OwnLock);
             }
         }
     }
@@ -274,24 +280,24 @@ impl Keeper {
         self.clear_timers(request);
         let Some(call) = self.calls.get_mut(&request) else { return };
         let CallState::Acquiring { wanted, .. } = &call.state else { return };
-        let (lock, delay) = (wanted.lock.clone(), wanted.terms.lock_delay);
+
+        let lock = wanted.lock.clone();
+        let delay = wanted.terms.lock_delay;
         let cell = Arc::new(GuardCell::new(lock, token, lease, now.boot, unconfirmed, delay));
         self.reporter.acquired(&cell, now.at - call.started);
 
         if let Some(limit) = cell.lock.max_hold {
-            self.sessions
-                .get_mut(slot)
-                .expect("the session exists")
-                .limit_hold(now.boot.plus(limit));
+            let session = self.sessions.get_mut(slot).expect("the session exists");
+            session.limit_hold(now.boot.plus(limit));
         }
 
         let holding = CallState::Holding { slot, cell: cell.clone() };
         if let CallState::Acquiring { reply, .. } = std::mem::replace(&mut call.state, holding) {
             let endpoint = self.streams.current.as_ref().map(|stream| stream.endpoint.clone());
+            let acquired = Acquired { cell, attempts, endpoint: endpoint.unwrap_or_default() };
             // If the caller has dropped its future, the drop has posted `KeeperCommand::End`, so
             // the lock does not leak.
-            let _ =
-                reply.send(Ok(Acquired { cell, attempts, endpoint: endpoint.unwrap_or_default() }));
+            let _ = reply.send(Ok(acquired));
         }
     }
 
@@ -341,15 +347,17 @@ impl Keeper {
     /// caller has time left.
     fn over(&mut self, request: AcquireId) {
         let now = self.now();
-        let waits_on = |call: &Call| match &call.state {
+        let has_time_left = |call: &Call| match &call.state {
             CallState::Acquiring { wanted, .. } => {
                 wanted.wait.is_none_or(|wait| now.at - call.started < wait)
             }
             _ => false,
         };
-        match self.calls.get(&request).is_some_and(waits_on) {
-            true => self.submit(now, request),
-            false => self.not_acquired(request, LockContention::default(), Vec::new()),
+
+        if self.calls.get(&request).is_some_and(has_time_left) {
+            self.submit(now, request);
+        } else {
+            self.not_acquired(request, LockContention::default(), Vec::new());
         }
     }
 
@@ -382,7 +390,10 @@ impl Keeper {
         if let Some((_, cell)) = self.live_hold(request)
             && cell.revocation().is_none()
         {
-            let (name, token, by, reason) = (cell.name(), cell.token.get(), &why.by, &why.reason);
+            let name = cell.name();
+            let token = cell.token.get();
+            let by = &why.by;
+            let reason = &why.reason;
             log!(
                 self.reporter.log,
                 WARN,
@@ -422,7 +433,9 @@ impl Keeper {
                         HoldEvent::Settled(reason),
                         &why,
                     );
-                    lost.extend(loss.report.map(|cause| (cell.token, (cell.clone(), cause))));
+                    if let Some(cause) = loss.report {
+                        lost.insert(cell.token, (cell.clone(), cause));
+                    }
                 }
                 _ => {}
             }
@@ -435,7 +448,10 @@ impl Keeper {
 
         if let Some((token, (first, cause))) = lost.first_key_value() {
             let reason = first.detail().unwrap_or_default();
-            let (name, token, locks, cause) = (first.name(), token.get(), lost.len(), cause.code());
+            let name = first.name();
+            let token = token.get();
+            let locks = lost.len();
+            let cause = cause.code();
             log!(
                 self.reporter.log,
                 WARN,
@@ -453,7 +469,9 @@ impl Keeper {
             && let Some(session) = session.left_behind(self.now())
         {
             let slot = self.next_slot();
-            self.by_id.extend(session.id().map(|id| (id, slot)));
+            if let Some(id) = session.id() {
+                self.by_id.insert(id, slot);
+            }
             self.sessions.insert(slot, session);
         }
     }

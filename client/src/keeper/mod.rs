@@ -51,7 +51,6 @@ use close::Closing;
 pub(crate) use command::{
     AcquireRequest, Acquired, HoldUpdate, KeeperCommand, KeeperHandle, ReplySender, Response,
 };
-use probe::Probe;
 use sessions::Sessions;
 use streams::{Need, ServerStreams};
 
@@ -279,7 +278,9 @@ impl Keeper {
                 return self.end().await;
             }
             self.stop_waiting_for_close();
-            if let Some(stage) = self.exit_stage.filter(|&stage| self.has_ended(stage)) {
+            if let Some(stage) = self.exit_stage
+                && self.has_ended(stage)
+            {
                 self.exit.report(stage);
             }
         }
@@ -289,18 +290,17 @@ impl Keeper {
     /// [`LINGER_EVENTS_MIN`].
     fn take_commands(&mut self) {
         let now = self.now();
-        let yields_max = if std::mem::take(&mut self.new_responses) < LINGER_EVENTS_MIN {
-            0
-        } else {
-            LINGER_YIELDS_MAX
-        };
+        let should_linger = std::mem::take(&mut self.new_responses) >= LINGER_EVENTS_MIN;
+        let yields_max = if should_linger { LINGER_YIELDS_MAX } else { 0 };
 
-        let (mut taken, mut yields) = (0, 0);
+        let mut taken = 0;
+        let mut yields = 0;
         while taken < BURST {
             match self.commands.try_recv() {
                 Ok(command) => {
                     self.on_command(now, command);
-                    (taken, yields) = (taken + 1, 0);
+                    taken += 1;
+                    yields = 0;
                 }
                 Err(_)
                     if yields < yields_max
@@ -327,13 +327,7 @@ impl Keeper {
         let now = self.now();
         let need = self.need_of_stream(now);
         let streams = self.streams.wakes_at(need);
-
-        let probe =
-            self.streams.current.as_ref().filter(|_| need.stream).map(|stream| &stream.probe);
-        let may_wait =
-            || self.calls.len() > CALLS_SCANNED_MAX || self.calls.values().any(Call::is_pending);
-        let probe =
-            probe.filter(|probe| !probe.is_at_rest() || may_wait()).and_then(Probe::wakes_at);
+        let probe = if need.stream { self.probe_wakes_at() } else { None };
 
         let all = [
             self.sessions.wakes_at(),
@@ -346,6 +340,17 @@ impl Keeper {
         ];
         let far = now.at + Duration::from_secs(60 * 60);
         all.into_iter().flatten().min().unwrap_or(far)
+    }
+
+    /// When the health check of the current stream next needs attention.
+    fn probe_wakes_at(&self) -> Option<Instant> {
+        let probe = &self.streams.current.as_ref()?.probe;
+        let may_have_waiting_caller =
+            || self.calls.len() > CALLS_SCANNED_MAX || self.calls.values().any(Call::is_pending);
+        if probe.is_at_rest() && !may_have_waiting_caller() {
+            return None;
+        }
+        probe.wakes_at()
     }
 
     /// Summarizes whether, and how urgently, the sessions and calls need a stream.
@@ -516,9 +521,13 @@ impl Keeper {
         let mut due: BTreeMap<Option<Duration>, Vec<u64>> = BTreeMap::new();
         for slot in self.sessions.awake() {
             let session = self.sessions.get_mut(slot).expect("awake sessions exist");
-            let Some(id) = session.id().filter(|_| session.wants_renewal(now)) else { continue };
-            let pause = self.streams.random.around(session.renewal_interval(), RENEWAL_SPREAD);
-            due.entry(session.renew(now, number, pause)).or_default().push(id.0);
+            let Some(id) = session.id() else { continue };
+            if session.wants_renewal(now) {
+                let next_in =
+                    self.streams.random.around(session.renewal_interval(), RENEWAL_SPREAD);
+                let ttl = session.renew(now, number, next_in);
+                due.entry(ttl).or_default().push(id.0);
+            }
         }
 
         for (ttl, sessions) in due {
@@ -532,11 +541,10 @@ impl Keeper {
                     sessions = count,
                     "renewal queued"
                 );
-                let (sessions, ttl_ms) = (sessions.to_vec(), ttl.map_or(0, millis));
                 self.streams.push(Op::Renew(v1::RenewSessions {
-                    sessions,
+                    sessions: sessions.to_vec(),
                     number: number.0,
-                    ttl_ms,
+                    ttl_ms: ttl.map_or(0, millis),
                 }));
             }
         }
@@ -545,20 +553,21 @@ impl Keeper {
     /// Queues the opens and resumes that are due, and the operations of attached sessions.
     fn send(&mut self, now: Now) {
         let attachment = self.streams.current.as_ref().map(|stream| stream.id);
-        let (mut ops, awake) = (Vec::new(), self.sessions.awake());
+        let is_paused = self.paused_until.is_some();
+        let awake = self.sessions.awake();
+
+        let mut ops = Vec::new();
         for &slot in &awake {
             let session = self.sessions.get_mut(slot).expect("awake sessions exist");
-            let is_paused = self.paused_until.is_some();
             if is_paused {
                 session.skip_attach_timer(now);
-            }
-
-            if let Some(attachment) =
-                attachment.filter(|_| !is_paused && session.wants_attachment(now))
+            } else if let Some(attachment) = attachment
+                && session.wants_attachment(now)
             {
                 self.last_key += 1;
                 self.last_number += 1;
-                let (key, number) = (Key(self.last_key), Number(self.last_number));
+                let key = Key(self.last_key);
+                let number = Number(self.last_number);
                 self.by_key.insert(key, slot);
                 ops.push(session.attach(now, key, number, attachment));
             }
@@ -575,8 +584,8 @@ impl Keeper {
             self.streams.push(op);
         }
 
-        let has_two = attachment.is_some() && self.streams.retired.is_some();
-        if has_two && self.sessions.iter().all(ClientSession::is_attached) {
+        let has_two_streams = attachment.is_some() && self.streams.retired.is_some();
+        if has_two_streams && self.sessions.iter().all(ClientSession::is_attached) {
             // Every session has moved to the current stream, so responses on the previous stream
             // are no longer needed.
             self.streams.retired = None;

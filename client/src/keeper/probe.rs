@@ -85,10 +85,13 @@ impl Probe {
         now: Instant,
         is_waiting: impl FnOnce() -> bool,
     ) -> Option<ProbeStep> {
-        self.wakes_at().filter(|at| *at <= now)?;
+        if self.wakes_at()? > now {
+            return None;
+        }
         if self.running.is_some() {
             return Some(ProbeStep::Suspect);
         }
+
         self.quiet_since = now;
         (self.is_suspect || self.asked_at.is_some() || is_waiting()).then_some(ProbeStep::Send)
     }
@@ -101,7 +104,9 @@ impl Probe {
     /// longer needed.
     pub(super) fn completed(&mut self, now: Instant) -> bool {
         self.quiet_since = now;
-        self.asked_at = self.asked_at.map(|_| now);
+        if self.asked_at.is_some() {
+            self.asked_at = Some(now);
+        }
         self.running.take().is_some()
     }
 

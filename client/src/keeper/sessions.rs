@@ -104,16 +104,21 @@ impl Sessions {
                 if let Some(at) = before {
                     self.alarms.remove(&(at, slot));
                 }
-                self.alarms.extend(next.map(|at| (at, slot)));
+                if let Some(at) = next {
+                    self.alarms.insert((at, slot));
+                }
             }
         }
     }
 
     /// The time of the next alarm or the next check of the lease clock, whichever is earlier.
     pub(super) fn wakes_at(&self) -> Option<Instant> {
-        let check =
-            self.all_awake_at.filter(|_| !self.is_empty()).map(|at| at + CLOCK_CHECK_INTERVAL);
-        self.alarms.first().map(|(at, _)| *at).into_iter().chain(check).min()
+        let alarm = self.alarms.first().map(|(at, _)| *at);
+        let clock_check = match self.all_awake_at {
+            Some(at) if !self.is_empty() => Some(at + CLOCK_CHECK_INTERVAL),
+            _ => None,
+        };
+        [alarm, clock_check].into_iter().flatten().min()
     }
 }
 

@@ -68,11 +68,14 @@ impl Keeper {
             return;
         }
 
-        let (spread, random) = (self.streams.spread, self.streams.random.around(slack / 2, 1.0));
+        let spread = self.streams.spread;
+        let random_pause = self.streams.random.around(slack / 2, 1.0);
         let pauses = self.sessions.iter().map(|session| match session.until_renewal(now) {
-            Some(until) => until
-                .mul_f64(spread.div_duration_f64(session.renewal_interval()).min(PAUSE_SHARE_MAX)),
-            None => random,
+            Some(until_renewal) => {
+                let share = spread.div_duration_f64(session.renewal_interval());
+                until_renewal.mul_f64(share.min(PAUSE_SHARE_MAX))
+            }
+            None => random_pause,
         });
         self.paused_until = pauses.min().map(|pause| now.at + pause.min(slack));
 
@@ -85,8 +88,8 @@ impl Keeper {
     /// Clears a pause that has elapsed. If the application needs the cluster or a lease is running
     /// low, cancels the pause early and stops giving slow connection attempts extra time.
     pub(super) fn end_delays_if_due(&mut self, now: Now) {
-        let is_urgent = (self.paused_until.is_some() || self.streams.has_extended_attempt())
-            && self.slack(now).is_zero();
+        let is_delaying = self.paused_until.is_some() || self.streams.has_extended_attempt();
+        let is_urgent = is_delaying && self.slack(now).is_zero();
         if is_urgent {
             self.streams.cancel_extensions(now.at);
         }

@@ -222,10 +222,8 @@ impl ServerStreams {
     /// When the client's first DNS lookups completed, or `now` if the client is still waiting
     /// for them.
     pub(super) fn awaited_dns_until(&self, now: Instant) -> Option<Instant> {
-        match !self.reached_any && self.lookups.is_first_running() {
-            true => Some(now),
-            false => self.lookups.first_completed_at(),
-        }
+        let is_waiting = !self.reached_any && self.lookups.is_first_running();
+        if is_waiting { Some(now) } else { self.lookups.first_completed_at() }
     }
 
     /// One endpoint's share of the connect timeout, which leaves time to try the other endpoints.
@@ -273,8 +271,8 @@ impl ServerStreams {
         if is_due && self.wants_standby(need) {
             let in_use = self.current.as_ref().map_or("", |stream| &*stream.endpoint);
             if let Some(target) = self.endpoints.choose_standby(in_use) {
-                let (connector, keeper_events) =
-                    (self.connector.clone(), self.keeper_events.clone());
+                let connector = self.connector.clone();
+                let keeper_events = self.keeper_events.clone();
                 self.standby.dial(connector, target, self.connect_timeout, keeper_events);
             }
         }
@@ -283,29 +281,36 @@ impl ServerStreams {
     /// When `start_due_attempts` next has work to do, unless an event arrives first.
     pub(super) fn wakes_at(&self, need: Need) -> Option<Instant> {
         let attempt = self.wants_attempt(need).then(|| self.next_try.unwrap_or(need.now));
-        let standby = self.standby.wakes_at(need.now).filter(|_| self.wants_standby(need));
+        let standby = if self.wants_standby(need) { self.standby.wakes_at(need.now) } else { None };
         let overdue = self.attempts.iter().filter_map(ConnectAttempt::overdue_at);
         overdue.chain(attempt).chain(standby).min()
     }
 
     fn wants_attempt(&self, need: Need) -> bool {
-        let leaves = self.current.as_ref().is_none_or(|stream| {
-            let drains = stream.draining && self.endpoints.has_other(&stream.target.address);
-            let is_replaced = self.replacement.dialing_for().is_some();
-            stream.leader_to_try.is_some() || drains || is_replaced || stream.probe.is_suspect()
-        });
-        let needs_lookup = || self.endpoints.is_empty() && self.lookups.is_idle();
+        let keeps_stream = self.current.as_ref().is_some_and(|stream| !self.should_leave(stream));
+        if !need.stream || keeps_stream {
+            return false;
+        }
 
         // While an idle client is giving an attempt extra time, it starts no other attempt, even if
         // the old stream closes.
         let is_extended = |attempt: &ConnectAttempt| {
             attempt.patience.is_some() && attempt.usual_patience.is_some()
         };
+        if self.attempts.iter().any(is_extended) {
+            return false;
+        }
 
-        need.stream
-            && leaves
-            && !self.attempts.iter().any(is_extended)
-            && (self.endpoints.has_idle(self.avoided().as_deref()) || needs_lookup())
+        let needs_lookup = self.endpoints.is_empty() && self.lookups.is_idle();
+        self.endpoints.has_idle(self.avoided().as_deref()) || needs_lookup
+    }
+
+    /// Whether the client is looking for a stream to replace `stream`, which is still open.
+    fn should_leave(&self, stream: &OpenStream) -> bool {
+        let can_try_leader = stream.leader_to_try.is_some();
+        let is_asked_to_move = stream.draining && self.endpoints.has_other(&stream.target.address);
+        let is_being_replaced = self.replacement.dialing_for().is_some();
+        can_try_leader || is_asked_to_move || is_being_replaced || stream.probe.is_suspect()
     }
 
     fn wants_standby(&self, need: Need) -> bool {
@@ -336,7 +341,8 @@ impl ServerStreams {
 
         self.endpoints.set_dialing(&target, true);
         let id = self.next_id();
-        let (connector, to) = (self.connector.clone(), target.clone());
+        let connector = self.connector.clone();
+        let to = target.clone();
         let task = self.spawn(async move {
             let opening = async {
                 let conn = match conn {
@@ -351,13 +357,12 @@ impl ServerStreams {
             KeeperEvent::Connected { attempt: id, result }
         });
 
-        let (started, patience) = (need.now, Some(patience));
         self.attempts.push(ConnectAttempt {
             id,
             target,
             is_optional,
-            started,
-            patience,
+            started: need.now,
+            patience: Some(patience),
             usual_patience,
             _task: task,
         });
@@ -371,8 +376,11 @@ impl ServerStreams {
     pub(super) fn cancel_extensions(&mut self, now: Instant) {
         for attempt in &mut self.attempts {
             if let Some(usual) = attempt.usual_patience.take() {
-                attempt.patience = attempt.patience.map(|_| usual);
-                self.next_try = self.next_try.min(Some(now.max(attempt.started + HEAD_START)));
+                if attempt.patience.is_some() {
+                    attempt.patience = Some(usual);
+                }
+                let usual_next_try = now.max(attempt.started + HEAD_START);
+                self.next_try = self.next_try.min(Some(usual_next_try));
             }
         }
     }
@@ -413,7 +421,8 @@ impl ServerStreams {
                 continue;
             }
 
-            let (lookup, looked_up) = (resolve(name.clone()), name.clone());
+            let lookup = resolve(name.clone());
+            let looked_up = name.clone();
             let task = self.spawn(async move {
                 let found = match timeout(LOOKUP_LIMIT, lookup).await {
                     Ok(found) => found.map_err(ServerFailure::from_transport),
@@ -442,7 +451,9 @@ impl ServerStreams {
         });
 
         if self.endpoints.looked_up(name, found) {
-            self.next_try = self.next_try.filter(|_| !self.attempts.is_empty());
+            if self.attempts.is_empty() {
+                self.next_try = None;
+            }
         } else if self.endpoints.is_empty() && self.lookups.is_idle() {
             self.next_try = Some(need.now + self.pause(None, need));
         }
@@ -485,7 +496,8 @@ impl ServerStreams {
                 true
             }
             Err(failure) => {
-                let (endpoint, reason) = (&target.address, &failure.reason);
+                let endpoint = &target.address;
+                let reason = &failure.reason;
                 log!(self.log, DEBUG, [endpoint, reason], endpoint, reason, "endpoint failed");
                 if !is_optional || self.current.is_none() {
                     self.attempt_failed(&target, &failure, need);
@@ -517,7 +529,8 @@ impl ServerStreams {
             }
             Reached::Foreign { reason, should_warn } => {
                 if should_warn {
-                    let (endpoint, reason) = (&target.address, &reason);
+                    let endpoint = &target.address;
+                    let reason = &reason;
                     log!(self.log, WARN, [endpoint, reason], endpoint, reason, "endpoint skipped");
                 }
                 Err(ServerFailure { cluster: accepted.cluster, ..ServerFailure::new(reason) })
@@ -541,11 +554,16 @@ impl ServerStreams {
     /// A round does not wait for its slow attempts, so each of them would otherwise restart and
     /// lengthen the backoff.
     fn attempt_failed(&mut self, failed: &ConnectTarget, failure: &ServerFailure, need: Need) {
-        let backoff = self.next_try.filter(|_| self.next_try == self.backoff_ends);
-        let left = backoff.map_or(Duration::ZERO, |ends| ends.saturating_duration_since(need.now));
-        if left <= failure.retry_after.unwrap_or_default() {
-            self.try_next(failed, failure, need);
-        } else if !self.endpoints.failed(failed, failure, self.avoided().as_deref()) {
+        let backoff_remaining = match self.backoff_ends {
+            Some(ends) if self.next_try == Some(ends) => ends.saturating_duration_since(need.now),
+            _ => Duration::ZERO,
+        };
+        if backoff_remaining <= failure.retry_after.unwrap_or_default() {
+            return self.try_next(failed, failure, need);
+        }
+
+        let round_is_over = self.endpoints.failed(failed, failure, self.avoided().as_deref());
+        if !round_is_over {
             self.next_try = None;
         }
     }
@@ -573,15 +591,15 @@ impl ServerStreams {
             loop {
                 let result = inbound.next().await;
                 let is_end = result.is_err();
-                if keeper_events.send(KeeperEvent::Received { stream: id, result }).await.is_err()
-                    || is_end
-                {
+                let event = KeeperEvent::Received { stream: id, result };
+                if keeper_events.send(event).await.is_err() || is_end {
                     return;
                 }
             }
         });
 
-        let leader = leader.filter(|_| !self.reached_any);
+        // Only the client's first stream may move to the leader.
+        let leader = if self.reached_any { None } else { leader };
         let stream = OpenStream {
             id,
             conn,
@@ -659,7 +677,8 @@ impl ServerStreams {
         let Some(stream) = &mut self.current else { return };
         match stream.probe.due(now, is_waiting) {
             Some(ProbeStep::Send) => {
-                let (id, check) = (stream.id, transport::check_health(stream.conn.channel.clone()));
+                let id = stream.id;
+                let check = transport::check_health(stream.conn.channel.clone());
                 let task = self.spawn(async move {
                     let health = timeout(DIAL_LIMIT, check).await.unwrap_or(Health::NotServing);
                     KeeperEvent::Probed { stream: id, health }
@@ -744,10 +763,11 @@ impl ServerStreams {
     /// reconnecting: after a full outage, a load balancer may reject new connections until its
     /// health checks pass.
     pub(super) fn return_to(&mut self, id: Attachment, now: Instant) -> bool {
-        let has_none = self.current.is_none();
-        let Some(stream) = self.retired.take_if(|stream| has_none && stream.id == id) else {
+        if self.current.is_some() {
             return false;
-        };
+        }
+        let Some(stream) = self.retired.take_if(|stream| stream.id == id) else { return false };
+
         let probe = Probe::new(now);
         self.current =
             Some(OpenStream { since: now, draining: false, served: false, probe, ..stream });
@@ -791,7 +811,8 @@ impl ServerStreams {
     fn left(&mut self, stream: &OpenStream, failure: &ServerFailure, need: Need) {
         self.note_failover(stream, &failure.reason);
         self.silent_since.get_or_insert(need.now);
-        let (endpoint, reason) = (&stream.target.address, &failure.reason);
+        let endpoint = &stream.target.address;
+        let reason = &failure.reason;
         log!(self.log, DEBUG, [endpoint, reason], endpoint, reason, "stream lost");
 
         self.send_queue.clear();
@@ -835,8 +856,11 @@ impl ServerStreams {
     /// Resolves when the stream has room for another message. Never resolves if there is nothing
     /// to send.
     pub(super) fn writable(&self) -> impl Future<Output = ()> + use<> {
-        let stream = self.current.as_ref().filter(|_| !self.send_queue.is_empty());
-        let outbound = stream.map(|stream| stream.outbound.clone());
+        let outbound = match &self.current {
+            Some(stream) if !self.send_queue.is_empty() => Some(stream.outbound.clone()),
+            _ => None,
+        };
+
         async move {
             let is_writable = match outbound {
                 Some(outbound) => outbound.reserve().await.is_ok(),

@@ -74,8 +74,11 @@ fn run(inbox: &NewLocks) {
         let mut pause = CHECK_INTERVAL;
         // `remaining` signals the loss if a deadline has passed.
         cells.retain(|cell| {
-            let left = cell.upgrade().and_then(|cell| cell.remaining().ok());
-            left.inspect(|&left| pause = pause.min(left)).is_some()
+            let remaining = cell.upgrade().and_then(|cell| cell.remaining().ok());
+            if let Some(remaining) = remaining {
+                pause = pause.min(remaining);
+            }
+            remaining.is_some()
         });
 
         std::thread::park_timeout(if pause < CHECK_INTERVAL { pause + GRACE } else { pause });
