@@ -101,13 +101,16 @@ impl ClientSession {
             return None;
         }
 
-        let ends =
-            self.lease.free_at().filter(|_| self.id.is_some() && !self.tickets.is_empty())?;
+        if self.id.is_none() || self.tickets.is_empty() {
+            return None;
+        }
+
+        let free_at = self.lease.free_at()?;
         let terms = LeaseTerms { ttl: self.lease.ttl, lock_delay: self.lease.lock_delay };
         Some(ClientSession {
             id: self.id,
             closing: CloseState::Wanted,
-            close_at: Some(now.at + now.boot.until(ends)),
+            close_at: Some(now.at + now.boot.until(free_at)),
             exists_until: Some(now.at + LEFT_BEHIND_LIMIT),
             ..ClientSession::new(
                 self.kind,

@@ -91,8 +91,13 @@ pub(crate) const REPORTED: u16 = 1 << 9;
 
 impl HoldState {
     pub(crate) fn new(has_lock_delay: bool, is_election: bool) -> HoldState {
-        let flags =
-            (u16::from(has_lock_delay) * HAS_LOCK_DELAY) | (u16::from(is_election) * ELECTION);
+        let mut flags = 0;
+        if has_lock_delay {
+            flags |= HAS_LOCK_DELAY;
+        }
+        if is_election {
+            flags |= ELECTION;
+        }
         HoldState { flags, ..HoldState::default() }
     }
 
@@ -109,7 +114,9 @@ impl HoldState {
 
     pub(crate) fn apply(&mut self, event: HoldEvent) -> HoldEffects {
         let before = *self;
-        let (mut action, mut report) = (None, None);
+        let mut action = None;
+        let mut report = None;
+
         match event {
             HoldEvent::Scoped => self.flags |= SCOPED,
             HoldEvent::WorkBegan if self.stop().is_none() => {
@@ -166,8 +173,14 @@ impl HoldState {
             HoldEvent::Exit => report = Some(self.end_with(ClientClosed)),
         }
 
-        let (action, report) =
-            (action.filter(|_| self.set_once(ACTED)), report.filter(|_| self.set_once(REPORTED)));
+        // A hold produces at most one action and one report.
+        if action.is_some() && !self.set_once(ACTED) {
+            action = None;
+        }
+        if report.is_some() && !self.set_once(REPORTED) {
+            report = None;
+        }
+
         HoldEffects { signal: self.stop().is_some() && *self != before, action, report }
     }
 

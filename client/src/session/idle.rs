@@ -15,9 +15,10 @@ impl ClientSession {
     /// The time until the next renewal, or `None` if a renewal is overdue or in flight, or the
     /// session is not renewed automatically.
     pub(crate) fn until_renewal(&self, now: Now) -> Option<Duration> {
-        let at = self
-            .renew_at
-            .filter(|at| *at > now.at && self.is_renewed() && !self.lease.has_pending())?;
+        let at = self.renew_at?;
+        if at <= now.at || !self.is_renewed() || self.lease.has_pending() {
+            return None;
+        }
         Some(at - now.at)
     }
 

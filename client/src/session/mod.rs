@@ -282,13 +282,11 @@ impl ClientSession {
         match self.id {
             Some(session) => {
                 self.tickets.resuming();
-                let attachment = attachment.0;
-                let (key, session) = (key.0, session.0);
                 Op::Resume(v1::ResumeSession {
-                    key,
-                    session,
+                    key: key.0,
+                    session: session.0,
                     secret,
-                    attachment,
+                    attachment: attachment.0,
                     ..Default::default()
                 })
             }
@@ -381,12 +379,16 @@ impl ClientSession {
     ) -> Result<(), Over> {
         // A session without an ID has sent an open rather than a resume, so it ignores
         // this response.
-        let (Some(_), Stage::Attaching(whole)) = (self.id, &mut self.stage) else { return Ok(()) };
+        if self.id.is_none() {
+            return Ok(());
+        }
+        let Stage::Attaching(whole) = &mut self.stage else { return Ok(()) };
 
         whole.held.extend(part.held);
         whole.queued.extend(part.queued);
         whole.finished.extend(part.finished);
-        (whole.acked, whole.number) = (part.acked, part.number);
+        whole.acked = part.acked;
+        whole.number = part.number;
         if more {
             return Ok(());
         }
@@ -457,7 +459,10 @@ impl ClientSession {
     /// Records that renewal `number` is being queued, and schedules the next after `pause`. Returns
     /// the TTL to send, if any.
     pub(crate) fn renew(&mut self, now: Now, number: Number, pause: Duration) -> Option<Duration> {
-        if let (Some(deadline), Some(cell)) = (self.lease.queue(number, now.boot), &self.cell) {
+        let shortened_deadline = self.lease.queue(number, now.boot);
+        if let Some(deadline) = shortened_deadline
+            && let Some(cell) = &self.cell
+        {
             cell.set(deadline);
         }
         for (_, queued) in &mut self.extends {
@@ -472,10 +477,12 @@ impl ClientSession {
 
     /// Time between two renewals.
     pub(crate) fn renewal_interval(&self) -> Duration {
-        let at_most = match (self.tickets.is_unconfirmed(), self.tickets.is_queued()) {
-            (true, _) => RENEWAL_INTERVAL_GRANTED,
-            (false, true) => RENEWAL_INTERVAL_WAITING,
-            (false, false) => Duration::MAX,
+        let at_most = if self.tickets.is_unconfirmed() {
+            RENEWAL_INTERVAL_GRANTED
+        } else if self.tickets.is_queued() {
+            RENEWAL_INTERVAL_WAITING
+        } else {
+            Duration::MAX
         };
         at_most.min(self.lease.ttl / 3)
     }
@@ -509,8 +516,10 @@ impl ClientSession {
         }
 
         if self.lease.has_pending() {
-            let limit = self.response_limit(now);
-            self.response_by = self.response_by.map(|_| now.at + limit);
+            // The server responds, so the later renewals get a full timeout.
+            if self.response_by.is_some() {
+                self.response_by = Some(now.at + self.response_limit(now));
+            }
         } else {
             self.note_response();
             self.owes_renewal = false;
@@ -528,7 +537,8 @@ impl ClientSession {
     /// the response to any later renewal, so the current lease includes no time gained after it. If
     /// the lock is held, returns its request and expiry time.
     pub(crate) fn revoked(&mut self, ticket: Ticket) -> Option<(AcquireId, BootTime)> {
-        let (held_until, free_at) = (self.lease.deadline()?, self.lease.free_at()?);
+        let held_until = self.lease.deadline()?;
+        let free_at = self.lease.free_at()?;
         self.tickets.revoke(ticket, LockEnd { held_until, free_at })
     }
 
@@ -573,8 +583,8 @@ impl ClientSession {
 
     /// Marks the lease as at risk if a renewal is due but cannot be sent.
     pub(crate) fn note_risk(&self, now: Now) {
-        if !self.is_attached() && self.is_renewed() && self.renew_at.is_some_and(|at| at <= now.at)
-        {
+        let is_due = self.renew_at.is_some_and(|at| at <= now.at);
+        if is_due && !self.is_attached() && self.is_renewed() {
             self.set_at_risk(true);
         }
     }
@@ -612,14 +622,15 @@ impl ClientSession {
             }
         }
 
-        let held = self.tickets.held();
+        let held_before = self.tickets.held();
         self.tickets.outcome(ticket, outcome, now, &self.lease, effects);
+        let was_granted = self.tickets.held() > held_before;
 
         // Without automatic renewal, renew once now, so that the lock starts with its full TTL. A
         // lock with a maximum hold time may stop renewing soon, so if it was granted after waiting,
         // confirm the grant immediately.
-        let confirms = self.kind == LeaseUse::Private && self.tickets.is_unconfirmed();
-        if (self.kind == LeaseUse::Manual || confirms) && self.tickets.held() > held {
+        let must_confirm = self.kind == LeaseUse::Private && self.tickets.is_unconfirmed();
+        if was_granted && (self.kind == LeaseUse::Manual || must_confirm) {
             self.renew_now(now);
         }
 
@@ -637,7 +648,11 @@ impl ClientSession {
 
     /// Adds the operations to send now, except renewals.
     pub(crate) fn take_ops(&mut self, now: Now, ops: &mut Vec<Op>) {
-        let (Stage::Attached, Some(session)) = (&self.stage, self.id) else { return };
+        if !self.is_attached() {
+            return;
+        }
+        let Some(session) = self.id else { return };
+
         match self.closing {
             CloseState::No => self.tickets.take_ops(session, now.at, ops),
             // Postpone the close. It would free a lock that is still being marked done, or a lost
@@ -662,22 +677,28 @@ impl ClientSession {
     pub(crate) fn wakes_at(&self, now: Now) -> Option<Instant> {
         let is_attached = self.is_attached();
         let is_closing = self.is_closing();
+
+        let sends_requests = is_attached && (!is_closing || self.must_stay_open());
+        let request_timer = if sends_requests { self.tickets.wakes_at() } else { None };
+        let renewal = self.renew_at.filter(|&at| {
+            // A detached session cannot renew, so this timer fires only once, to mark the lease as
+            // at risk.
+            let is_armed = if is_attached { !is_closing } else { at > now.at };
+            is_armed && self.is_renewed()
+        });
+        let idle_since = if is_closing { None } else { self.idle_since };
+        let close_at = if is_attached { self.close_at } else { None };
+
         let all = [
             self.remaining(now).map(|remaining| now.at + remaining),
             self.tickets.ends_at().map(|until| now.at + now.boot.until(until)),
             self.hold_ends_at().map(|until| now.at + now.boot.until(until)),
-            self.tickets
-                .wakes_at()
-                .filter(|_| is_attached && (!is_closing || self.must_stay_open())),
-            // A detached session cannot renew, so this timer fires only once, to mark the lease as
-            // at risk.
-            self.renew_at
-                .filter(|&at| if is_attached { !is_closing } else { at > now.at })
-                .filter(|_| self.is_renewed()),
+            request_timer,
+            renewal,
             self.response_by,
             self.attach_at,
-            self.idle_since.filter(|_| !is_closing).map(|since| since + self.lease.ttl),
-            self.close_at.filter(|_| is_attached),
+            idle_since.map(|since| since + self.lease.ttl),
+            close_at,
             self.exists_until.filter(|&until| is_closing && self.cell.is_none() && until > now.at),
         ];
         all.into_iter().flatten().min()

@@ -230,9 +230,14 @@ impl Tickets {
     ) {
         let ticket = Ticket(self.last.0 + 1);
         self.last = ticket;
-        let (lock, asked) = (Some(lock), Some(now));
-        let entry =
-            PendingTicket { request: Some(request), lock, wait, asked, ..Default::default() };
+
+        let entry = PendingTicket {
+            request: Some(request),
+            lock: Some(lock),
+            wait,
+            asked: Some(now),
+            ..Default::default()
+        };
 
         self.entries.insert(ticket, entry);
         self.by_request.insert(request, ticket);
@@ -301,8 +306,10 @@ impl Tickets {
             let entry = self.entries.get_mut(&ticket).expect("unsent tickets have an entry");
             entry.sent += 1;
             entry.unacked_sends += 1;
-            if let Phase::Held(_) = entry.phase {
-                entry.update.iter_mut().for_each(|update| update.is_sent = true);
+            if let Phase::Held(_) = entry.phase
+                && let Some(update) = &mut entry.update
+            {
+                update.is_sent = true;
             }
 
             ops.push(match (entry.phase, &entry.lock, &entry.update) {
@@ -335,8 +342,8 @@ impl Tickets {
 
     /// The time of the next retry or response deadline.
     pub(crate) fn wakes_at(&self) -> Option<Instant> {
-        let again = self.later.first().map(|(at, _)| *at);
-        again.into_iter().chain(self.rate_limited.next()).chain(self.response_by()).min()
+        let retry = self.later.first().map(|(at, _)| *at);
+        [retry, self.rate_limited.next(), self.response_by()].into_iter().flatten().min()
     }
 
     /// The earliest response deadline.
@@ -368,7 +375,9 @@ impl Tickets {
             entry.duplicates = (entry.duplicates + u8::from(is_in_flight)).min(DUPLICATES_MAX);
             entry.rejected_since = None;
             entry.rate_limited = None;
-            entry.update.iter_mut().for_each(|update| update.is_sent = false);
+            if let Some(update) = &mut entry.update {
+                update.is_sent = false;
+            }
         }
 
         // Clear all timers. The resume has its own timeout, and its response determines what
@@ -403,11 +412,11 @@ impl Tickets {
 
         let effect = match (entry.phase, outcome) {
             (Phase::Asking, TicketResponse::Error(error)) if error.is_busy() => {
-                let backoff =
-                    RETRY_PAUSE * 2u32.pow(entry.sent.saturating_sub(1).min(BUSY_DOUBLINGS_MAX));
+                let doublings = entry.sent.saturating_sub(1).min(BUSY_DOUBLINGS_MAX);
+                let backoff = RETRY_PAUSE * 2u32.pow(doublings);
+                let pause = backoff.max(error.retry_after.unwrap_or_default());
                 entry.unacked_sends = 0;
-                self.later
-                    .insert((now.at + backoff.max(error.retry_after.unwrap_or_default()), ticket));
+                self.later.insert((now.at + pause, ticket));
                 return self.await_response(ticket, None);
             }
             (_, TicketResponse::Error(error)) if error.is_transient() => {
@@ -562,7 +571,8 @@ impl Tickets {
         tickets.sort_unstable();
         for ticket in tickets {
             let entry = &self.entries[&ticket];
-            let (is_held, position) = (held.contains_key(&ticket), queued.get(&ticket));
+            let is_held = held.contains_key(&ticket);
+            let position = queued.get(&ticket);
             match (entry.phase, position) {
                 // The grant may be provisional, with a deadline that this client does not know.
                 // Retrying the acquire confirms the grant, or reveals that it has expired.
@@ -587,7 +597,7 @@ impl Tickets {
                     self.end(ticket, entry.unknown_release_effect(), effects);
                 }
                 (Phase::Canceling, None) if is_over(ticket) && !is_held => {
-                    drop(self.remove(ticket))
+                    self.remove(ticket);
                 }
 
                 (Phase::Asking | Phase::Releasing(_) | Phase::Canceling, _) => {
@@ -623,9 +633,9 @@ impl Tickets {
     fn queued(&mut self, ticket: Ticket, position: u32, effects: &mut Effects) {
         self.on_response(ticket);
         self.set_phase(ticket, Phase::Queued);
-        effects.extend(
-            self.entries[&ticket].request.map(|request| (request, Effect::Queued { position })),
-        );
+        if let Some(request) = self.entries[&ticket].request {
+            effects.push((request, Effect::Queued { position }));
+        }
     }
 
     /// Records that the acquire has received a response.
@@ -667,7 +677,9 @@ impl Tickets {
 
     /// Removes a completed request and reports `effect` to its caller.
     fn end(&mut self, ticket: Ticket, effect: Effect, effects: &mut Effects) {
-        effects.extend(self.remove(ticket).map(|request| (request, effect)));
+        if let Some(request) = self.remove(ticket) {
+            effects.push((request, effect));
+        }
     }
 
     fn remove(&mut self, ticket: Ticket) -> Option<AcquireId> {

@@ -60,7 +60,7 @@ impl GuardCell {
         let unconfirmed = Deadline::new(unconfirmed);
         let hold_limit = Deadline::new(lock.max_hold.map(|limit| granted.plus(limit)));
         let hold = HoldState::new(!lock_delay.is_zero(), lock.is_election).pack().into();
-        let (revoked, detail, over) = Default::default();
+
         GuardCell {
             lock,
             token,
@@ -69,9 +69,9 @@ impl GuardCell {
             hold,
             hold_limit,
             unconfirmed,
-            revoked,
-            detail,
-            over,
+            revoked: OnceLock::new(),
+            detail: OnceLock::new(),
+            over: OnceLock::new(),
         }
     }
 
@@ -83,10 +83,8 @@ impl GuardCell {
     /// Makes the lock expire at `ends`, regardless of later renewals. Only the first call has
     /// an effect.
     pub(crate) fn revoke(&self, ends: BootTime, why: Revocation) {
-        let _ = self
-            .revoked
-            .get_or_init(Box::default)
-            .set(RevokedLock { ends: Deadline::new(Some(ends)), why });
+        let revoked = RevokedLock { ends: Deadline::new(Some(ends)), why };
+        let _ = self.revoked.get_or_init(Box::default).set(revoked);
     }
 
     /// Why the lock was revoked, if it was.
@@ -126,7 +124,8 @@ impl GuardCell {
         event: HoldEvent,
         explain: impl FnOnce(LostReason) -> Option<String>,
     ) -> (HoldState, HoldEffects) {
-        let (mut hold, mut effects) = Default::default();
+        let mut hold = HoldState::default();
+        let mut effects = HoldEffects::default();
         let _ = self.hold.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |bits| {
             hold = HoldState::unpack(bits);
             effects = hold.apply(event);
@@ -142,7 +141,9 @@ impl GuardCell {
             // Pairs with the fence in `over`: either this call sees the cancellation token, or
             // `over` sees the new state.
             fence(Ordering::SeqCst);
-            self.over.get().inspect(|over| over.cancel());
+            if let Some(over) = self.over.get() {
+                over.cancel();
+            }
         }
         (hold, effects)
     }
@@ -161,23 +162,33 @@ impl GuardCell {
     /// not shorten the time.
     pub(crate) fn remaining(&self) -> Result<Duration, LostReason> {
         let leased = self.leased()?;
-        Ok(leased
-            .min(self.or_lose(self.hold_limit.remaining(&self.lease.clock), LostReason::MaxHold)?))
+        let until_max_hold = self.hold_limit.remaining(&self.lease.clock);
+        Ok(leased.min(self.or_lose(until_max_hold, LostReason::MaxHold)?))
     }
 
     /// The time remaining, ignoring the maximum hold time.
     pub(crate) fn leased(&self) -> Result<Duration, LostReason> {
-        self.hold().end.map_or(Ok(()), Err)?;
-        let left =
-            self.or_lose(self.lease.remaining_until(&self.unconfirmed), LostReason::Expired)?;
+        if let Some(reason) = self.hold().end {
+            return Err(reason);
+        }
+
+        let until_expiry = self.lease.remaining_until(&self.unconfirmed);
+        let left = self.or_lose(until_expiry, LostReason::Expired)?;
+
         let Some(revoked) = self.revoked.get().and_then(|revoked| revoked.get()) else {
             return Ok(left);
         };
-        Ok(left.min(self.or_lose(revoked.ends.remaining(&self.lease.clock), LostReason::Revoked)?))
+        let until_revoked = revoked.ends.remaining(&self.lease.clock);
+        Ok(left.min(self.or_lose(until_revoked, LostReason::Revoked)?))
     }
 
+    /// Returns the time that is `left`. If there is none, marks the lock as lost for `reason`, and
+    /// returns the first reason for which the grant ended.
     fn or_lose(&self, left: Option<Duration>, reason: LostReason) -> Result<Duration, LostReason> {
-        left.ok_or_else(|| self.apply(HoldEvent::Lost(reason)).0.end.unwrap_or(reason))
+        left.ok_or_else(|| {
+            let (hold, _) = self.apply(HoldEvent::Lost(reason));
+            hold.end.unwrap_or(reason)
+        })
     }
 
     /// Fails if the holder must stop.

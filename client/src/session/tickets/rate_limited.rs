@@ -35,7 +35,10 @@ impl RateLimitedTickets {
 
     /// Removes and returns the ticket to retry now, if a retry is due.
     pub(super) fn pop_due(&mut self, now: Instant) -> Option<Ticket> {
-        self.next.filter(|at| *at <= now)?;
+        if self.next? > now {
+            return None;
+        }
+
         let ticket = self.tickets.pop_first();
         self.next = (!self.tickets.is_empty()).then(|| now + self.pause);
         ticket
