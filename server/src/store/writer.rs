@@ -173,7 +173,7 @@ impl<F: FileOps> Writer<F> {
     }
 
     /// Returns an error if the writer accepts no more jobs.
-    pub(super) fn is_open(&self) -> Result<(), StoreError> {
+    pub(super) fn check_open(&self) -> Result<(), StoreError> {
         self.open_queue().map(drop)
     }
 

@@ -28,12 +28,12 @@ pub async fn note(
     before: &StoredMembership,
     now: &StoredMembership,
 ) -> Result<(), StoreError> {
-    let left: BTreeSet<u64> = now.membership().nodes().map(|(id, _)| *id).collect();
+    let remaining: BTreeSet<u64> = now.membership().nodes().map(|(id, _)| *id).collect();
     let mut ids = noted(store);
     let known = ids.len();
 
     // Skips IDs that are already recorded, because old memberships are replayed after a restart.
-    let gone = before.membership().nodes().map(|(id, _)| *id).filter(|id| !left.contains(id));
+    let gone = before.membership().nodes().map(|(id, _)| *id).filter(|id| !remaining.contains(id));
     let gone: Vec<u64> = gone.filter(|id| !ids.contains(id)).collect();
     ids.extend(gone);
     if ids.len() == known {
