@@ -7,9 +7,9 @@
 //! commands wait for earlier reducers.
 //!
 //! Only a read shows whether a command will reduce: most conditional releases of a contended lock
-//! change nothing. So every command starts as a reducer, reads immediately, and steps aside if its
-//! plan is harmless. It waits only before it commits or replies, and reads again if the lock was
-//! reduced in the meantime. Waiting before the read would serialize all pollers.
+//! change nothing. So every command starts as a reducer, reads immediately, and unblocks later
+//! commands if its plan is harmless. It waits only before it commits or replies, and reads again if
+//! the lock was reduced in the meantime. Waiting before the read would serialize all pollers.
 //!
 //! Waits cannot deadlock: a command waits only for commands with lower numbers, and for `Lock`
 //! calls that have been sent.
@@ -32,7 +32,7 @@ pub struct Order {
     gateway: u64,
     /// Numbers connections and commands.
     sequence: AtomicU64,
-    /// An entry lives as long as a [`Place`] is in it.
+    /// A queue lives as long as a [`LockOrderEntry`] is in it.
     queues: Mutex<HashMap<String, watch::Sender<LockQueue>>>,
 }
 
@@ -46,18 +46,18 @@ struct LockQueue {
     acquires: BTreeMap<u64, Arc<CommandOrigin>>,
 }
 
-/// A command's place in the queues of its locks. Dropping it lets later commands proceed.
-pub struct Place {
+/// A command's entry in the queues of its locks. Dropping it lets later commands proceed.
+pub struct LockOrderEntry {
     order: Arc<Order>,
     number: u64,
     role: CommandRole,
     /// The sequence number of the command's acquire, while that is in flight.
-    acquire: Option<u64>,
+    acquire_in_flight: Option<u64>,
     attempts: u64,
     has_waited: bool,
-    entries: Vec<QueueEntry>,
+    joined_queues: Vec<JoinedQueue>,
     /// The acquires of closed connections that the command has waited for.
-    abandoned: BTreeMap<u64, Arc<CommandOrigin>>,
+    abandoned_acquires: BTreeMap<u64, Arc<CommandOrigin>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -67,14 +67,14 @@ enum CommandRole {
     Harmless,
 }
 
-struct QueueEntry {
+struct JoinedQueue {
     name: String,
     queue: watch::Sender<LockQueue>,
     /// [`LockQueue::reductions`] when the command joined. `None` once it has waited for the
     /// earlier reducers.
-    reductions: Option<u64>,
+    reductions_at_join: Option<u64>,
     /// The acquires that were in flight when the command joined, until it has read the lock.
-    acquires: BTreeMap<u64, Arc<CommandOrigin>>,
+    acquires_at_join: BTreeMap<u64, Arc<CommandOrigin>>,
 }
 
 /// Where a hold comes from, as seen by one command.
@@ -121,43 +121,43 @@ impl Order {
     }
 }
 
-impl Place {
-    pub fn new(order: Arc<Order>, number: u64) -> Place {
-        Place {
+impl LockOrderEntry {
+    pub fn new(order: Arc<Order>, number: u64) -> LockOrderEntry {
+        LockOrderEntry {
             order,
             number,
             role: CommandRole::Undecided,
-            acquire: None,
+            acquire_in_flight: None,
             attempts: 0,
             has_waited: false,
-            entries: Vec::new(),
-            abandoned: BTreeMap::new(),
+            joined_queues: Vec::new(),
+            abandoned_acquires: BTreeMap::new(),
         }
     }
 
     /// Joins the queues of these locks. Call this before reading them.
-    pub fn join(&mut self, names: &[String]) {
+    pub fn join_queues(&mut self, names: &[String]) {
         for name in names {
-            if self.entries.iter().any(|entry| entry.name == *name) {
+            if self.joined_queues.iter().any(|joined| joined.name == *name) {
                 continue;
             }
 
             let queue = self.order.queues().entry(name.clone()).or_default().clone();
-            let mut entry = QueueEntry {
+            let mut joined = JoinedQueue {
                 name: name.clone(),
                 queue,
-                reductions: None,
-                acquires: BTreeMap::new(),
+                reductions_at_join: None,
+                acquires_at_join: BTreeMap::new(),
             };
-            change_silently(&entry.queue, |queue| {
-                entry.reductions = Some(queue.reductions);
+            change_without_waking(&joined.queue, |queue| {
+                joined.reductions_at_join = Some(queue.reductions);
                 if self.role != CommandRole::Harmless {
                     queue.reducers.insert(self.number);
-                    entry.acquires.clone_from(&queue.acquires);
+                    joined.acquires_at_join.clone_from(&queue.acquires);
                 }
             });
 
-            self.entries.push(entry);
+            self.joined_queues.push(joined);
         }
     }
 
@@ -166,25 +166,25 @@ impl Place {
         std::mem::take(&mut self.has_waited)
     }
 
-    /// Notes that the command is about to release or shorten its locks. If it has stepped aside,
-    /// later commands wait for it again.
+    /// Notes that the command is about to release or shorten its locks. If it has unblocked later
+    /// commands, they wait for it again.
     pub fn begin_reduction(&mut self) {
         if std::mem::replace(&mut self.role, CommandRole::Reducing) == CommandRole::Harmless {
-            for QueueEntry { queue, .. } in &self.entries {
-                change_silently(queue, |queue| queue.reducers.insert(self.number));
+            for JoinedQueue { queue, .. } in &self.joined_queues {
+                change_without_waking(queue, |queue| queue.reducers.insert(self.number));
             }
         }
     }
 
     /// Lets later commands proceed, because this one has finished reducing its locks, or will not
     /// reduce them.
-    pub fn step_aside(&mut self) {
+    pub fn unblock_later_commands(&mut self) {
         let role = std::mem::replace(&mut self.role, CommandRole::Harmless);
         if role == CommandRole::Harmless {
             return;
         }
 
-        for QueueEntry { queue, .. } in &self.entries {
+        for JoinedQueue { queue, .. } in &self.joined_queues {
             queue.send_if_modified(|queue| {
                 let was_first = queue.reducers.first() == Some(&self.number);
                 queue.reducers.remove(&self.number);
@@ -196,25 +196,27 @@ impl Place {
         }
     }
 
-    /// Moves the place in one lock's queue to a new [`Place`], which can outlive the command.
-    pub fn split_off(&mut self, name: &str) -> Place {
-        let mut place = Place::new(self.order.clone(), self.number);
-        place.role = self.role;
-        place.entries = self.entries.extract_if(.., |entry| entry.name == name).collect();
-        place
+    /// Moves the entry in one lock's queue to a new [`LockOrderEntry`], which can outlive
+    /// the command.
+    pub fn split_off(&mut self, name: &str) -> LockOrderEntry {
+        let mut entry = LockOrderEntry::new(self.order.clone(), self.number);
+        entry.role = self.role;
+        entry.joined_queues =
+            self.joined_queues.extract_if(.., |joined| joined.name == name).collect();
+        entry
     }
 
     /// Waits until no earlier reducer is left. Returns the locks that may have been reduced since
     /// they were read.
-    pub async fn follow_reducers(&mut self) -> Vec<String> {
+    pub async fn wait_for_earlier_reducers(&mut self) -> Vec<String> {
         let mut reduced = Vec::new();
-        for QueueEntry { name, queue, reductions, .. } in &mut self.entries {
-            let Some(before) = *reductions else { continue };
+        for JoinedQueue { name, queue, reductions_at_join, .. } in &mut self.joined_queues {
+            let Some(before) = *reductions_at_join else { continue };
             let has_no_earlier_reducer = |queue: &LockQueue| {
                 queue.reducers.first().is_none_or(|first| *first >= self.number)
             };
-            self.has_waited |= wait_for(queue, has_no_earlier_reducer).await;
-            *reductions = None;
+            self.has_waited |= wait_until(queue, has_no_earlier_reducer).await;
+            *reductions_at_join = None;
 
             let queue = queue.borrow();
             if queue.reductions != before {
@@ -227,12 +229,12 @@ impl Place {
     /// Waits for the earlier `Lock` calls of connections that have closed, unless `hold` shows that
     /// another acquire has the lock. Redlock libraries send a release after an acquire has timed
     /// out, and that release must find the hold. Returns false if the lock must be read again.
-    pub async fn follow_abandoned_acquires(&mut self, name: &str, hold: Option<&Hold>) -> bool {
-        let Some(entry) = self.entries.iter_mut().find(|entry| entry.name == name) else {
+    pub async fn wait_for_abandoned_acquires(&mut self, name: &str, hold: Option<&Hold>) -> bool {
+        let Some(joined) = self.joined_queues.iter_mut().find(|joined| joined.name == name) else {
             return true;
         };
 
-        let mut acquires = std::mem::take(&mut entry.acquires);
+        let mut acquires = std::mem::take(&mut joined.acquires_at_join);
         acquires.retain(|_, origin| origin.has_hung_up());
         if acquires.is_empty() {
             return true;
@@ -249,8 +251,8 @@ impl Place {
         let have_all_ended = |queue: &LockQueue| {
             !acquires.keys().any(|sequence| queue.acquires.contains_key(sequence))
         };
-        self.has_waited |= wait_for(&entry.queue, have_all_ended).await;
-        self.abandoned.append(&mut acquires);
+        self.has_waited |= wait_until(&joined.queue, have_all_ended).await;
+        self.abandoned_acquires.append(&mut acquires);
         false
     }
 
@@ -258,18 +260,18 @@ impl Place {
     /// their claims.
     pub fn begin_acquire(&mut self, origin: &Arc<CommandOrigin>) -> Stamp {
         let sequence = self.number + self.attempts;
-        self.acquire = Some(sequence);
+        self.acquire_in_flight = Some(sequence);
         self.attempts += 1;
 
-        for QueueEntry { queue, .. } in &self.entries {
-            change_silently(queue, |queue| queue.acquires.insert(sequence, origin.clone()));
+        for JoinedQueue { queue, .. } in &self.joined_queues {
+            change_without_waking(queue, |queue| queue.acquires.insert(sequence, origin.clone()));
         }
         Stamp { gateway: self.order.gateway, connection: origin.identity(), sequence }
     }
 
     pub fn end_acquire(&mut self) {
-        let Some(sequence) = self.acquire.take() else { return };
-        for QueueEntry { queue, .. } in &self.entries {
+        let Some(sequence) = self.acquire_in_flight.take() else { return };
+        for JoinedQueue { queue, .. } in &self.joined_queues {
             queue.send_if_modified(|queue| {
                 queue.acquires.remove(&sequence).is_some_and(|origin| origin.has_hung_up())
             });
@@ -289,19 +291,21 @@ impl Place {
         if connection == origin.identity() {
             return Provenance::OwnConnection;
         }
-        let is_abandoned =
-            self.abandoned.get(&sequence).is_some_and(|closed| closed.identity() == connection);
+        let is_abandoned = self
+            .abandoned_acquires
+            .get(&sequence)
+            .is_some_and(|closed| closed.identity() == connection);
         Provenance::OwnGateway { sequence, is_abandoned }
     }
 }
 
-impl Drop for Place {
+impl Drop for LockOrderEntry {
     fn drop(&mut self) {
-        self.step_aside();
+        self.unblock_later_commands();
         self.end_acquire();
 
         let mut queues = self.order.queues();
-        for QueueEntry { name, queue, .. } in self.entries.drain(..) {
+        for JoinedQueue { name, queue, .. } in self.joined_queues.drain(..) {
             // The other sender is the map's.
             if queue.sender_count() == 2 {
                 queues.remove(&name);
@@ -311,7 +315,10 @@ impl Drop for Place {
 }
 
 /// Makes a change that cannot end any wait.
-fn change_silently<T>(queue: &watch::Sender<LockQueue>, change: impl FnOnce(&mut LockQueue) -> T) {
+fn change_without_waking<T>(
+    queue: &watch::Sender<LockQueue>,
+    change: impl FnOnce(&mut LockQueue) -> T,
+) {
     queue.send_if_modified(|queue| {
         change(queue);
         false
@@ -319,12 +326,15 @@ fn change_silently<T>(queue: &watch::Sender<LockQueue>, change: impl FnOnce(&mut
 }
 
 /// Returns whether it had to wait.
-async fn wait_for(queue: &watch::Sender<LockQueue>, is_over: impl Fn(&LockQueue) -> bool) -> bool {
-    let must_wait = !is_over(&queue.borrow());
+async fn wait_until(
+    queue: &watch::Sender<LockQueue>,
+    condition: impl Fn(&LockQueue) -> bool,
+) -> bool {
+    let must_wait = !condition(&queue.borrow());
     if must_wait {
         // This cannot fail, because `queue` is a sender. Boxed, to keep the future of every
         // command small.
-        let _ = Box::pin(queue.subscribe().wait_for(is_over)).await;
+        let _ = Box::pin(queue.subscribe().wait_for(condition)).await;
     }
     must_wait
 }
@@ -335,10 +345,10 @@ mod tests {
 
     use super::*;
 
-    fn enter(order: &Arc<Order>, names: &[&str]) -> Place {
-        let mut place = Place::new(order.clone(), order.next_number());
-        place.join(&names.iter().copied().map(str::to_owned).collect::<Vec<_>>());
-        place
+    fn enter(order: &Arc<Order>, names: &[&str]) -> LockOrderEntry {
+        let mut entry = LockOrderEntry::new(order.clone(), order.next_number());
+        entry.join_queues(&names.iter().copied().map(str::to_owned).collect::<Vec<_>>());
+        entry
     }
 
     #[test]
@@ -347,15 +357,18 @@ mod tests {
         let [mut release, mut poll, mut on_a, mut on_b, later] =
             [&["a", "b", "a"][..], &["a"], &["a"], &["b"], &["a", "b"]]
                 .map(|names| enter(&order, names));
-        assert_eq!(enter(&order, &["c"]).follow_reducers().now_or_never(), Some(Vec::new()));
-        poll.step_aside();
+        assert_eq!(
+            enter(&order, &["c"]).wait_for_earlier_reducers().now_or_never(),
+            Some(Vec::new())
+        );
+        poll.unblock_later_commands();
         release.begin_reduction();
         let unanswered = release.split_off("a");
         drop(release);
-        assert_eq!(on_b.follow_reducers().now_or_never(), Some(vec!["b".to_owned()]));
-        assert_eq!(on_a.follow_reducers().now_or_never(), None);
+        assert_eq!(on_b.wait_for_earlier_reducers().now_or_never(), Some(vec!["b".to_owned()]));
+        assert_eq!(on_a.wait_for_earlier_reducers().now_or_never(), None);
         drop(unanswered);
-        assert_eq!(on_a.follow_reducers().now_or_never(), Some(vec!["a".to_owned()]));
+        assert_eq!(on_a.wait_for_earlier_reducers().now_or_never(), Some(vec!["a".to_owned()]));
         drop((poll, on_a, on_b, later));
         assert!(order.queues().is_empty());
     }

@@ -14,7 +14,7 @@ use crate::cluster::{Caller, Credentials, Health, PATIENCE, Releaser, Servers};
 use crate::commands;
 use crate::inbox::RedisRequest;
 use crate::logins::{Login, Logins};
-use crate::order::{Order, Place};
+use crate::order::{LockOrderEntry, Order};
 use crate::origin::CommandOrigin;
 use crate::recent::RecentGrants;
 use crate::rejection::{Rejection, RejectionLog};
@@ -197,10 +197,10 @@ impl Session {
             credentials,
             deadline: self.deadline(arrived),
         };
-        let place = Place::new(self.order(), shared.order.next_number());
+        let lock_order = LockOrderEntry::new(self.order(), shared.order.next_number());
         let names = scope.names.clone();
 
-        window.start(vacancy, scope, move |position| async move {
+        window.start(vacancy, scope, move |pipeline_slot| async move {
             let admitted = shared.admission.admit(&work).await?;
 
             let releaser = &shared.releaser;
@@ -216,8 +216,8 @@ impl Session {
                 client,
                 origin,
                 arrived,
-                position,
-                place,
+                pipeline_slot,
+                lock_order,
             }
             .execute(&names)
             .await

@@ -39,18 +39,19 @@ pub struct Scope {
 pub struct Window {
     running: FuturesUnordered<BoxFuture<'static, (u64, Executed)>>,
     /// The commands without a reply, oldest first.
-    slots: VecDeque<Slot>,
-    /// The sequence number of the command in the first slot.
+    pending_replies: VecDeque<PendingReply>,
+    /// The sequence number of the command with the first pending reply.
     first: u64,
     reserved: Arc<Mutex<Reservations>>,
     /// [`PIPELINED_KEYS_MAX`] permits, shared by all connections.
     pipelined: Arc<Semaphore>,
 }
 
-struct Slot {
+struct PendingReply {
     names: Vec<String>,
-    /// Dropped when this slot becomes the first, which wakes [`Position::turn`].
-    turn: Option<oneshot::Sender<()>>,
+    /// Dropped when this reply becomes the next to be written, which wakes
+    /// [`PipelineSlot::wait_for_earlier_replies`].
+    next_to_reply: Option<oneshot::Sender<()>>,
     result: Option<Executed>,
     _room: Option<OwnedSemaphorePermit>,
 }
@@ -64,10 +65,10 @@ struct Reservations {
 }
 
 /// A command's position among the running commands of its connection.
-pub struct Position {
+pub struct PipelineSlot {
     number: u64,
-    /// `None` once the command is the first.
-    turn: Option<oneshot::Receiver<()>>,
+    /// `None` once the command's reply is the next to be written.
+    next_to_reply: Option<oneshot::Receiver<()>>,
     reserved: Arc<Mutex<Reservations>>,
 }
 
@@ -78,7 +79,7 @@ impl Window {
     pub fn new(pipelined: Arc<Semaphore>) -> Window {
         Window {
             running: FuturesUnordered::new(),
-            slots: VecDeque::new(),
+            pending_replies: VecDeque::new(),
             first: 0,
             reserved: Arc::default(),
             pipelined,
@@ -86,7 +87,7 @@ impl Window {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.slots.is_empty()
+        self.pending_replies.is_empty()
     }
 
     /// Returns permission to start a command with this scope, or `None` if it must wait for an
@@ -118,19 +119,25 @@ impl Window {
         &mut self,
         Vacancy(room): Vacancy,
         scope: Scope,
-        command: impl FnOnce(Position) -> F,
+        command: impl FnOnce(PipelineSlot) -> F,
     ) where
         F: Future<Output = Executed> + Send + 'static,
     {
-        let number = self.first + self.slots.len() as u64;
+        let number = self.first + self.pending_replies.len() as u64;
         let mut reserved = lock(&self.reserved);
         reserved.by_name.extend(scope.names.iter().map(|name| (name.clone(), number)));
         reserved.barrier = scope.is_open.then_some(number);
 
         let (sender, receiver) = (!self.is_empty()).then(oneshot::channel).unzip();
-        let position = Position { number, turn: receiver, reserved: self.reserved.clone() };
-        self.running.push(command(position).map(move |result| (number, result)).boxed());
-        self.slots.push_back(Slot { names: scope.names, turn: sender, result: None, _room: room });
+        let slot =
+            PipelineSlot { number, next_to_reply: receiver, reserved: self.reserved.clone() };
+        self.running.push(command(slot).map(move |result| (number, result)).boxed());
+        self.pending_replies.push_back(PendingReply {
+            names: scope.names,
+            next_to_reply: sender,
+            result: None,
+            _room: room,
+        });
     }
 
     /// Polls the running commands. If `can_reply` is set, returns the results that are ready, in
@@ -142,52 +149,53 @@ impl Window {
     ) -> Poll<Vec<Executed>> {
         let mut results = Vec::new();
         loop {
-            if can_reply && let Some(first) = self.slots.front_mut() {
-                first.turn = None;
+            if can_reply && let Some(first) = self.pending_replies.front_mut() {
+                first.next_to_reply = None;
             }
             while let Poll::Ready(Some((number, result))) = self.running.poll_next_unpin(context) {
-                self.slots[(number - self.first) as usize].result = Some(result);
+                self.pending_replies[(number - self.first) as usize].result = Some(result);
             }
 
-            let Some(slot) = self.slots.pop_front_if(|slot| can_reply && slot.result.is_some())
+            let Some(reply) =
+                self.pending_replies.pop_front_if(|reply| can_reply && reply.result.is_some())
             else {
                 return if results.is_empty() { Poll::Pending } else { Poll::Ready(results) };
             };
             self.first += 1;
             let mut reserved = lock(&self.reserved);
-            for name in &slot.names {
+            for name in &reply.names {
                 reserved.by_name.remove(name);
             }
-            results.extend(slot.result);
+            results.extend(reply.result);
         }
     }
 }
 
-impl Position {
-    pub fn is_first(&self) -> bool {
-        self.turn.is_none()
+impl PipelineSlot {
+    pub fn is_next_to_reply(&self) -> bool {
+        self.next_to_reply.is_none()
     }
 
     /// Waits until the command's reply is the next to be written. Cancel safe.
-    pub async fn turn(&mut self) {
-        if let Some(turn) = &mut self.turn {
-            let _ = turn.await;
-            self.turn = None;
+    pub async fn wait_for_earlier_replies(&mut self) {
+        if let Some(signal) = &mut self.next_to_reply {
+            let _ = signal.await;
+            self.next_to_reply = None;
         }
     }
 
     /// Whether these locks are in the command's scope.
-    pub fn covers(&self, names: &[String]) -> bool {
+    pub fn is_in_scope(&self, names: &[String]) -> bool {
         let reserved = lock(&self.reserved);
         names.iter().all(|name| reserved.by_name.get(name) == Some(&self.number))
     }
 
     /// Keeps later commands from starting, so that this one can use locks outside its scope once it
-    /// has its [`turn`](Self::turn).
+    /// has [waited for the earlier replies](Self::wait_for_earlier_replies).
     ///
     /// # Errors
     /// A later command on one of the locks has started already.
-    pub fn widen(&self, names: &[String]) -> Result<(), Rejection> {
+    pub fn widen_scope(&self, names: &[String]) -> Result<(), Rejection> {
         let mut reserved = lock(&self.reserved);
         reserved.barrier = reserved.barrier.max(Some(self.number));
 
@@ -217,13 +225,13 @@ mod tests {
     }
 
     /// Starts a command that never ends, if there is room.
-    fn start(window: &mut Window, name: &str) -> Option<Position> {
-        let (vacancy, mut position) = (window.vacancy(&scope(name))?, None);
+    fn start(window: &mut Window, name: &str) -> Option<PipelineSlot> {
+        let (vacancy, mut slot) = (window.vacancy(&scope(name))?, None);
         window.start(vacancy, scope(name), |own| {
-            position = Some(own);
+            slot = Some(own);
             pending()
         });
-        position
+        slot
     }
 
     #[test]
@@ -252,9 +260,12 @@ mod tests {
         let mut window = Window::new(Arc::new(Semaphore::new(10)));
         let [_, script, _] =
             ["earlier", "declared", "later"].map(|name| start(&mut window, name).unwrap());
-        assert!(script.covers(&["declared".to_owned()]) && !script.covers(&["earlier".to_owned()]));
-        assert!(script.widen(&["earlier".to_owned(), "other".to_owned()]).is_ok());
+        assert!(
+            script.is_in_scope(&["declared".to_owned()])
+                && !script.is_in_scope(&["earlier".to_owned()])
+        );
+        assert!(script.widen_scope(&["earlier".to_owned(), "other".to_owned()]).is_ok());
         assert!(start(&mut window, "other").is_none());
-        assert!(script.widen(&["later".to_owned()]).is_err());
+        assert!(script.widen_scope(&["later".to_owned()]).is_err());
     }
 }

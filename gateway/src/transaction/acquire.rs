@@ -20,15 +20,15 @@ impl Transaction<'_> {
         reply: &Reply,
         known: &mut Knowledge,
     ) -> Result<bool, Rejection> {
-        let stamp = self.place.begin_acquire(self.origin);
+        let stamp = self.lock_order.begin_acquire(self.origin);
         let mut leases = Vec::new();
-        // A lock is doubtful if a call for it got no response.
-        let mut doubtful = None;
-        let mut obstacle = Ok(None);
+        // A lock is unanswered if a call for it got no response.
+        let mut unanswered = None;
+        let mut conflict = Ok(None);
         for Acquisition { name, value, ttl, is_default_ttl } in locks {
             let claim = Claim::new(self.client, stamp, value, is_default_ttl.then_some(*ttl));
             let called = self.caller.acquire(name, &claim, *ttl, &self.origin.has_hung_up).await;
-            obstacle = match called.response {
+            conflict = match called.response {
                 Ok(Acquired::Granted(lease)) => {
                     leases.push(lease);
                     continue;
@@ -36,27 +36,29 @@ impl Transaction<'_> {
                 Ok(Acquired::Taken(hold)) => Ok(Some((name.clone(), hold))),
                 Err(rejection) => Err(rejection),
             };
-            doubtful = called.has_lost_attempt.then(|| (name.clone(), claim));
+            unanswered = called.has_lost_attempt.then(|| (name.clone(), claim));
             break;
         }
 
         let was_granted = leases.len() == locks.len();
-        let may_hold = was_granted || doubtful.is_some();
+        let may_hold = was_granted || unanswered.is_some();
         // Decide this before waking the releases that wait for this acquire.
-        let mut is_spared =
-            may_hold && self.origin.has_hung_up() && self.spare(locks, reply, known).await;
-        self.place.end_acquire();
+        let mut is_disowned = may_hold
+            && self.origin.has_hung_up()
+            && self.disown_if_reentrant(locks, reply, known).await;
+        self.lock_order.end_acquire();
 
         if was_granted {
-            let lost = self.confirm_until_turn(&mut leases).await;
-            obstacle = lost.map(|lost| lost.map(|name| (name, Hold::opaque("", 0))));
+            let lost = self.renew_until_next_to_reply(&mut leases).await;
+            conflict = lost.map(|lost| lost.map(|name| (name, Hold::opaque("", 0))));
         }
-        if may_hold && !is_spared && (self.origin.has_hung_up() || !matches!(obstacle, Ok(None))) {
-            is_spared = self.spare(locks, reply, known).await;
+        if may_hold && !is_disowned && (self.origin.has_hung_up() || !matches!(conflict, Ok(None)))
+        {
+            is_disowned = self.disown_if_reentrant(locks, reply, known).await;
         }
 
-        let is_partial = match &obstacle {
-            Ok(None) if is_spared => return Ok(true),
+        let is_partial = match &conflict {
+            Ok(None) if is_disowned => return Ok(true),
             Ok(None) => {
                 for (lease, lock) in leases.into_iter().zip(locks) {
                     self.origin.contended.remove(&lock.name);
@@ -65,14 +67,14 @@ impl Transaction<'_> {
                 return Ok(true);
             }
             Ok(Some(_)) => true,
-            Err(_) => leases.len() + usize::from(doubtful.is_some()) < locks.len(),
+            Err(_) => leases.len() + usize::from(unanswered.is_some()) < locks.len(),
         };
-        if is_partial && locks.len() > 1 && !is_spared {
-            Box::pin(self.roll_back(leases, doubtful)).await;
+        if is_partial && locks.len() > 1 && !is_disowned {
+            Box::pin(self.roll_back(leases, unanswered)).await;
         }
 
-        if let Some((name, hold)) = obstacle? {
-            known.conflict(&name, hold);
+        if let Some((name, hold)) = conflict? {
+            known.on_conflict(&name, hold);
             self.origin.contended.insert(name);
         }
         Ok(false)
@@ -82,34 +84,39 @@ impl Transaction<'_> {
     /// reentrant, so that a retry treats the holds as its own. The client may be using them by the
     /// time that its earlier release runs, so that release loses its right to free them without a
     /// proof of age.
-    async fn spare(&mut self, locks: &[Acquisition], reply: &Reply, known: &Knowledge) -> bool {
+    async fn disown_if_reentrant(
+        &mut self,
+        locks: &[Acquisition],
+        reply: &Reply,
+        known: &Knowledge,
+    ) -> bool {
         let is_reentrant =
             Box::pin(self.work.is_reentrant(locks, reply, known.snapshot.clone())).await;
         if is_reentrant {
-            self.place.disown_claims(self.origin);
+            self.lock_order.disown_claims(self.origin);
         }
         is_reentrant
     }
 
     /// Gives back the locks of a partial acquire. Waits for that, because the next run would
     /// otherwise read them as taken.
-    async fn roll_back(&mut self, leases: Vec<Lease>, doubtful: Option<(String, Claim)>) {
-        self.place.begin_reduction();
+    async fn roll_back(&mut self, leases: Vec<Lease>, unanswered: Option<(String, Claim)>) {
+        self.lock_order.begin_reduction();
 
         for Lease { name, claim, token, .. } in leases {
             if self.releaser.check_room().is_ok()
                 && self.caller.unlock(&name, &claim, token).await.response.is_err()
             {
-                let place = self.place.split_off(&name);
-                self.releaser.resend(&self.caller, name, claim, token, place);
+                let entry = self.lock_order.split_off(&name);
+                self.releaser.resend(&self.caller, name, claim, token, entry);
             }
         }
 
-        if let Some((name, claim)) = doubtful {
+        if let Some((name, claim)) = unanswered {
             // If this fails too, the lock may stay held for its TTL.
             self.caller.unlock(&name, &claim, 0).await;
         }
 
-        self.place.step_aside();
+        self.lock_order.unblock_later_commands();
     }
 }

@@ -12,8 +12,7 @@
 //!   locks. See `order.rs`.
 //! - Success is reported only if the leases involved have not expired yet, because most libraries
 //!   do not check how long a call took. A reply can wait behind others on its connection. So the
-//!   leases are checked at the command's *turn*, the moment when its reply is the next to
-//!   be written.
+//!   leases are checked at the moment when the command's reply is the next to be written.
 //!
 //! `acquire.rs` and `update.rs` commit the changes.
 
@@ -31,13 +30,13 @@ use crate::arrival::Arrival;
 use crate::cluster::{Caller, Lease, PATIENCE, Releaser};
 use crate::draft::{Changes, Snapshot, Stop, check_key_count};
 use crate::hold::Hold;
-use crate::order::{NUMBER_STEP, Place};
+use crate::order::{LockOrderEntry, NUMBER_STEP};
 use crate::origin::CommandOrigin;
 use crate::recent::RecentGrants;
 use crate::rejection::Rejection;
 use crate::resp::Reply;
 use crate::script::KeyUse;
-use crate::window::Position;
+use crate::window::PipelineSlot;
 use crate::work::{DryRun, ParsedRequest};
 
 /// How many times a command may start over because a lock changed after it was read.
@@ -55,10 +54,10 @@ pub struct Transaction<'a> {
     pub client: &'a str,
     pub origin: &'a Arc<CommandOrigin>,
     pub arrived: Arrival,
-    /// The command's position among those of its connection.
-    pub position: Position,
-    /// The command's place among those on its locks.
-    pub place: Place,
+    /// Orders the command among those of its connection.
+    pub pipeline_slot: PipelineSlot,
+    /// Orders the command among those on its locks, across all connections.
+    pub lock_order: LockOrderEntry,
 }
 
 /// What a transaction knows about the locks.
@@ -66,38 +65,39 @@ pub struct Transaction<'a> {
 struct Knowledge {
     snapshot: Arc<Snapshot>,
     /// Locks that are not read again after a conflict.
-    settled: BTreeSet<String>,
+    kept_after_conflict: BTreeSet<String>,
     /// Fencing tokens that an earlier run has released.
-    released: BTreeSet<u64>,
+    released_tokens: BTreeSet<u64>,
     /// When a release was sent that did not find its hold. No later hold may be released instead.
-    missed_at: Option<Instant>,
+    missed_release_at: Option<Instant>,
 }
 
 impl Knowledge {
-    fn learn(&mut self, name: String, hold: Option<Hold>) {
+    fn record(&mut self, name: String, hold: Option<Hold>) {
         Arc::make_mut(&mut self.snapshot).insert(name, hold);
     }
 
-    fn settle_as_free(&mut self, name: String) {
-        self.settled.insert(name.clone());
-        self.learn(name, None);
+    fn treat_as_free(&mut self, name: String) {
+        self.kept_after_conflict.insert(name.clone());
+        self.record(name, None);
     }
 
     /// Whether the transaction has only read so far, and one of the Redis clients' leases that it
     /// read may have expired since.
     fn may_be_outdated(&self) -> bool {
         let mut holds = self.snapshot.values().flatten().filter(|hold| hold.claim.is_some());
-        self.settled.is_empty()
-            && self.released.is_empty()
+        self.kept_after_conflict.is_empty()
+            && self.released_tokens.is_empty()
             && holds.any(|hold| hold.lasts_until <= Instant::now())
     }
 
     /// Records that an acquire conflicted with `hold`.
-    fn conflict(&mut self, name: &str, hold: Hold) {
-        if self.settled.contains(name) {
-            self.learn(name.to_owned(), Some(hold));
+    fn on_conflict(&mut self, name: &str, hold: Hold) {
+        if self.kept_after_conflict.contains(name) {
+            self.record(name.to_owned(), Some(hold));
         } else {
-            Arc::make_mut(&mut self.snapshot).retain(|name, _| self.settled.contains(name));
+            Arc::make_mut(&mut self.snapshot)
+                .retain(|name, _| self.kept_after_conflict.contains(name));
         }
     }
 }
@@ -113,16 +113,16 @@ impl Transaction<'_> {
     async fn run(&mut self, names: &[String]) -> Result<Reply, Rejection> {
         let mut known = Knowledge::default();
         if let Some(name) = self.work.blind_acquire() {
-            self.place.step_aside();
-            known.settled.insert(name.clone());
+            self.lock_order.unblock_later_commands();
+            known.kept_after_conflict.insert(name.clone());
             if !self.origin.contended.is_polling(&name) {
-                known.learn(name, None);
+                known.record(name, None);
             }
         }
 
         // Join the queues only now, after admission. Otherwise admitted commands could wait for one
         // that needs their permits.
-        self.place.join(names);
+        self.lock_order.join_queues(names);
         if let Some(reply) = self.release_without_read(&mut known).await? {
             return Ok(reply);
         }
@@ -141,7 +141,9 @@ impl Transaction<'_> {
             self.admitted.finish_reading();
 
             // A release confirms nothing to its client, so it need not wait for other releases.
-            if !changes.is_release() && !self.follow_reducers(&changes, &mut known).await? {
+            if !changes.is_release()
+                && !self.wait_for_earlier_reducers(&changes, &mut known).await?
+            {
                 continue;
             }
 
@@ -156,7 +158,9 @@ impl Transaction<'_> {
                         && !Box::pin(self.work.is_reentrant(&locks, &reply, known.snapshot.clone()))
                             .await
                     {
-                        known.settled.extend(locks.iter().map(|lock| lock.name.clone()));
+                        known
+                            .kept_after_conflict
+                            .extend(locks.iter().map(|lock| lock.name.clone()));
                     }
                     self.acquire(&locks, &reply, &mut known).await?
                 }
@@ -176,20 +180,20 @@ impl Transaction<'_> {
 
     async fn read(&mut self, names: Vec<String>, known: &mut Knowledge) -> Result<(), Rejection> {
         check_key_count(known.snapshot.len() + names.len())?;
-        self.place.join(&names);
+        self.lock_order.join_queues(&names);
 
-        if !self.position.covers(&names) {
+        if !self.pipeline_slot.is_in_scope(&names) {
             self.work.record_key_use(KeyUse::Undeclared);
-            self.position.widen(&names)?;
-            in_order(self.caller.deadline, self.turn()).await?;
+            self.pipeline_slot.widen_scope(&names)?;
+            with_deadline(self.caller.deadline, self.wait_for_earlier_replies()).await?;
         }
 
         let holds = try_join_all(names.iter().map(|name| self.caller.read(name))).await?;
         for (name, hold) in names.into_iter().zip(holds) {
-            let wait = self.place.follow_abandoned_acquires(&name, hold.as_ref());
-            let is_current = in_order(self.caller.deadline, wait).await?;
+            let wait = self.lock_order.wait_for_abandoned_acquires(&name, hold.as_ref());
+            let is_current = with_deadline(self.caller.deadline, wait).await?;
             if is_current {
-                known.learn(name, hold);
+                known.record(name, hold);
             }
         }
         Ok(())
@@ -197,15 +201,17 @@ impl Transaction<'_> {
 
     /// Waits for the earlier commands that may release or shorten the locks. Returns false if a
     /// hold must be read again.
-    async fn follow_reducers(
+    async fn wait_for_earlier_reducers(
         &mut self,
         changes: &Changes,
         known: &mut Knowledge,
     ) -> Result<bool, Rejection> {
         if !changes.is_shortening() {
-            self.place.step_aside();
+            self.lock_order.unblock_later_commands();
         }
-        let mut reduced = in_order(self.caller.deadline, self.place.follow_reducers()).await?;
+        let mut reduced =
+            with_deadline(self.caller.deadline, self.lock_order.wait_for_earlier_reducers())
+                .await?;
         reduced.retain(|name| known.snapshot.get(name).is_some_and(Option::is_some));
         for name in &reduced {
             Arc::make_mut(&mut known.snapshot).remove(name);
@@ -215,28 +221,28 @@ impl Transaction<'_> {
 
     /// Waits until the command's reply is the next on its connection. Returns false if it
     /// already was.
-    async fn turn(&mut self) -> bool {
-        if self.position.is_first() {
+    async fn wait_for_earlier_replies(&mut self) -> bool {
+        if self.pipeline_slot.is_next_to_reply() {
             return false;
         }
         self.admitted.release();
-        self.position.turn().await;
+        self.pipeline_slot.wait_for_earlier_replies().await;
         true
     }
 
-    /// Keeps renewing the leases until the command's turn. If a hold is gone, returns the name of
-    /// its lock.
+    /// Keeps renewing the leases until the command's reply is the next to be written. If a hold is
+    /// gone, returns the name of its lock.
     ///
-    /// Renewing only at the turn would be simpler, but slow after a stall. Each renewal would hold
-    /// up the replies behind it, whose leases would then run low and need renewals too, one
+    /// Renewing only at that moment would be simpler, but slow after a stall. Each renewal would
+    /// hold up the replies behind it, whose leases would then run low and need renewals too, one
     /// after another.
-    async fn confirm_until_turn(
+    async fn renew_until_next_to_reply(
         &mut self,
         leases: &mut [Lease],
     ) -> Result<Option<String>, Rejection> {
         loop {
             let lost = self.caller.confirm(leases).await?;
-            if lost.is_some() || self.position.is_first() {
+            if lost.is_some() || self.pipeline_slot.is_next_to_reply() {
                 return Ok(lost);
             }
 
@@ -245,19 +251,19 @@ impl Transaction<'_> {
             };
             tokio::select! {
                 biased;
-                _ = self.turn() => {}
+                _ = self.wait_for_earlier_replies() => {}
                 () = sleep_until(due) => {}
             }
         }
     }
 
-    /// For a command that changes nothing: waits for its turn, and checks that its reads are still
-    /// valid. A client that reads its own value concludes that it still holds the lock, so the
-    /// lease must not have expired during any wait. A `PTTL` (`has_shown_lease`) must be reduced by
-    /// the wait. Returns false if the command must run again.
+    /// For a command that changes nothing: waits for the earlier replies, and checks that its reads
+    /// are still valid. A client that reads its own value concludes that it still holds the lock,
+    /// so the lease must not have expired during any wait. A `PTTL` (`has_shown_lease`) must be
+    /// reduced by the wait. Returns false if the command must run again.
     async fn confirm_reads(&mut self, has_shown_lease: bool, known: &mut Knowledge) -> bool {
-        let waited_for_replies = self.turn().await;
-        let waited_for_other_commands = self.place.take_has_waited();
+        let waited_for_replies = self.wait_for_earlier_replies().await;
+        let waited_for_other_commands = self.lock_order.take_has_waited();
         if !waited_for_replies && !waited_for_other_commands {
             return true;
         }
@@ -281,7 +287,10 @@ impl Transaction<'_> {
 }
 
 /// Bounds a wait for earlier commands.
-async fn in_order<T>(deadline: Instant, wait: impl Future<Output = T>) -> Result<T, Rejection> {
+async fn with_deadline<T>(
+    deadline: Instant,
+    wait: impl Future<Output = T>,
+) -> Result<T, Rejection> {
     timeout_at(deadline, wait).await.map_err(|_| {
         Rejection::NoLeader(format!(
             "an earlier command got no response within {PATIENCE:?}; retry, and check `raftlock status`"

@@ -55,9 +55,9 @@ impl Transaction<'_> {
 
         // The cached hold is gone. The client may have acquired the lock again through another
         // gateway, so start over with a read. But the release above may also have succeeded with
-        // its response lost, and a new holder may have followed immediately. `missed_at` protects
-        // that holder.
-        *known = Knowledge { missed_at: Some(started), ..Knowledge::default() };
+        // its response lost, and a new holder may have followed immediately. `missed_release_at`
+        // protects that holder.
+        *known = Knowledge { missed_release_at: Some(started), ..Knowledge::default() };
         Ok(None)
     }
 
@@ -67,7 +67,7 @@ impl Transaction<'_> {
         mut holds: Vec<(String, Hold, HoldUpdate)>,
         known: &mut Knowledge,
     ) -> Result<bool, Rejection> {
-        holds.retain(|(_, hold, _)| !known.released.contains(&hold.token));
+        holds.retain(|(_, hold, _)| !known.released_tokens.contains(&hold.token));
         for (name, hold, update) in &holds {
             if *update == HoldUpdate::Release && !self.may_release(name, hold, known) {
                 Box::pin(self.check_age_again(name, hold.token, known)).await?;
@@ -80,7 +80,7 @@ impl Transaction<'_> {
             let Some(claim) = hold.claim.take() else { continue };
             let (HoldUpdate::Extend(ttl) | HoldUpdate::SetTtl(ttl)) = update else {
                 match self.release(&name, claim, &hold).await? {
-                    Updated::Done => known.released.extend([hold.token]),
+                    Updated::Done => known.released_tokens.extend([hold.token]),
                     Updated::Gone => gone.push(name),
                 }
                 continue;
@@ -97,20 +97,20 @@ impl Transaction<'_> {
                 _ => Updated::Done,
             };
             if updated == Updated::Gone {
-                known.settle_as_free(lease.name);
+                known.treat_as_free(lease.name);
                 return Ok(false);
             }
             leases.push(lease);
         }
 
         if !leases.is_empty() {
-            self.place.step_aside();
-            gone.extend(self.confirm_until_turn(&mut leases).await?);
+            self.lock_order.unblock_later_commands();
+            gone.extend(self.renew_until_next_to_reply(&mut leases).await?);
         }
         leases.iter().for_each(|lease| self.grants.note_renewal(lease));
 
         let is_complete = gone.is_empty();
-        gone.into_iter().for_each(|name| known.settle_as_free(name));
+        gone.into_iter().for_each(|name| known.treat_as_free(name));
         Ok(is_complete)
     }
 
@@ -121,7 +121,7 @@ impl Transaction<'_> {
         hold: &Hold,
     ) -> Result<Updated, Rejection> {
         self.releaser.check_room()?;
-        self.place.begin_reduction();
+        self.lock_order.begin_reduction();
 
         let called = self.caller.release(name, &claim, hold.token, hold.lasts_until).await;
         self.grants.remove(name, hold.token);
@@ -131,7 +131,7 @@ impl Transaction<'_> {
                 name.to_owned(),
                 claim,
                 hold.token,
-                self.place.split_off(name),
+                self.lock_order.split_off(name),
             );
         }
         called.response
@@ -156,26 +156,29 @@ impl Transaction<'_> {
         let cached = self.grants.version(&lease.name, lease.token);
         let cached = cached
             .filter(|cached| hold.version.is_none_or(|current| current.number == cached.number));
-        let mut version =
-            self.if_older(lease, cached, known).or(self.if_older(lease, hold.version, known));
+        let mut version = self.version_if_older(lease, cached, known).or(self.version_if_older(
+            lease,
+            hold.version,
+            known,
+        ));
         if version.is_none() && hold.version.is_some() {
             let Some(hold) = self.read_again(&lease.name, lease.token).await? else {
                 return Ok(Updated::Gone);
             };
-            version = self.if_older(lease, hold.version, known);
+            version = self.version_if_older(lease, hold.version, known);
             // Do not renew the lease, or the client's next attempt would be too late as well.
             if version.is_none() && hold.outlasts(lease.ttl + CLOCK_LAG) {
                 return Err(too_late);
             }
         }
 
-        self.place.begin_reduction();
+        self.lock_order.begin_reduction();
         self.grants.note_shortening(&lease.name, Instant::now() + lease.ttl);
         let mut updated = self.caller.renew(lease, version).await?;
         // An older leader reports the version only in the response to a renewal.
         if updated == Updated::Done
             && lease.needs_shortening()
-            && let Some(current) = self.if_older(lease, lease.version, known)
+            && let Some(current) = self.version_if_older(lease, lease.version, known)
         {
             updated = self.caller.renew(lease, Some(current)).await?;
         }
@@ -191,23 +194,24 @@ impl Transaction<'_> {
 
     /// Returns the version if it predates the command, or came with the grant to an earlier command
     /// of this connection.
-    fn if_older(
+    fn version_if_older(
         &self,
         lease: &Lease,
         version: Option<IssuedVersion>,
         known: &Knowledge,
     ) -> Option<IssuedVersion> {
-        let is_own =
-            || self.place.provenance(Some(&lease.claim), self.origin) == Provenance::OwnConnection;
+        let is_own = || {
+            self.lock_order.provenance(Some(&lease.claim), self.origin) == Provenance::OwnConnection
+        };
         let is_older = |version: &IssuedVersion| {
-            version.issued_by <= self.cutoff(known) || (version.is_initial && is_own())
+            version.issued_by <= self.age_cutoff(known) || (version.is_initial && is_own())
         };
         version.filter(is_older)
     }
 
     fn may_release(&self, name: &str, hold: &Hold, known: &Knowledge) -> bool {
-        let is_older = |granted_by: Instant| granted_by <= self.cutoff(known);
-        match self.place.provenance(hold.claim.as_ref(), self.origin) {
+        let is_older = |granted_by: Instant| granted_by <= self.age_cutoff(known);
+        match self.lock_order.provenance(hold.claim.as_ref(), self.origin) {
             Provenance::OwnConnection => true,
             Provenance::OwnGateway { sequence, .. } if sequence >= self.arrived.sequence => false,
             Provenance::OwnGateway { is_abandoned: true, .. } => true,
@@ -246,9 +250,11 @@ impl Transaction<'_> {
     }
 
     /// A grant or renewal up to this time counts as older than the command.
-    fn cutoff(&self, known: &Knowledge) -> Instant {
+    fn age_cutoff(&self, known: &Knowledge) -> Instant {
         let tolerance = if self.origin.has_hung_up() { Duration::ZERO } else { TOLERANCE };
         let cutoff = self.arrived.earliest + tolerance;
-        known.missed_at.map_or(cutoff, |missed_at| cutoff.min(certainly_before(missed_at)))
+        known
+            .missed_release_at
+            .map_or(cutoff, |missed_release_at| cutoff.min(certainly_before(missed_release_at)))
     }
 }
