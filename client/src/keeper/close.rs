@@ -81,7 +81,7 @@ impl Keeper {
 
         // A lock delay can outlast the process, so let those leases expire.
         for slot in self.sessions.awake() {
-            if self.sessions.get(slot).is_some_and(ClientSession::only_delays) {
+            if self.sessions.get(slot).is_some_and(ClientSession::only_waits_for_lock_delays) {
                 self.forget(slot);
             }
         }

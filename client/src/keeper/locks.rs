@@ -241,7 +241,7 @@ impl Keeper {
                 Effect::NotAcquired(contention) => {
                     self.not_acquired(request, contention, Vec::new())
                 }
-                Effect::Over => self.over(request),
+                Effect::OutcomeLost => self.over(request),
                 Effect::Failed(error) => self.respond(request, Err(error.into())),
                 Effect::Lost(reason) => self.lose_lock(request, reason),
                 Effect::Done => self.respond(request, Ok(())),
@@ -379,7 +379,7 @@ impl Keeper {
     pub(super) fn expire(&mut self, guard: AcquireId, why: Revocation) {
         if let Some((slot, _)) = self.live_hold(guard)
             && let Some(ticket) = self.session(slot).tickets.ticket(guard)
-            && let Some((request, ends)) = self.session(slot).revoked(ticket)
+            && let Some((request, ends)) = self.session(slot).on_revoked(ticket)
         {
             self.revoked(request, ends, why);
         }
@@ -466,7 +466,7 @@ impl Keeper {
         }
 
         if reason == LostReason::Expired
-            && let Some(session) = session.left_behind(self.now())
+            && let Some(session) = session.into_left_behind(self.now())
         {
             let slot = self.next_slot();
             if let Some(id) = session.id() {

@@ -41,7 +41,7 @@ use crate::net::transport::{AcceptedStream, Conn, Connector, Health, QueryRespon
 use crate::net::wire::{Attachment, Key, Number, OpError, ServerEvent, SessionId, millis};
 use crate::session::lease::{BootTime, LeaseTerms, Now};
 use crate::session::tickets::{AcquireId, Effects};
-use crate::session::{ClientSession, Over};
+use crate::session::{ClientSession, LeaseExpired};
 use crate::system::environment::{ConnectTarget, Executor, LeaseClock, Random};
 use crate::system::exit::{EndStage, ExitSignal};
 use crate::system::log::log;
@@ -426,7 +426,7 @@ impl Keeper {
         let mut effects = Vec::new();
         for slot in self.sessions.awake() {
             let session = self.session(slot);
-            if session.is_over() {
+            if session.is_expired() {
                 self.lose(slot, LostReason::Expired);
             } else {
                 session.tickets.end_overdue(now.boot, &mut effects);
@@ -465,7 +465,7 @@ impl Keeper {
             );
             // Leave pending opens alone. They have their own timeout, and a retry would need
             // another commit.
-            self.sessions.iter_mut().for_each(|session| session.attach_again(now));
+            self.sessions.iter_mut().for_each(|session| session.schedule_resume(now));
         }
     }
 
@@ -525,7 +525,7 @@ impl Keeper {
             if session.wants_renewal(now) {
                 let next_in =
                     self.streams.random.around(session.renewal_interval(), RENEWAL_SPREAD);
-                let ttl = session.renew(now, number, next_in);
+                let ttl = session.queue_renewal(now, number, next_in);
                 due.entry(ttl).or_default().push(id.0);
             }
         }
@@ -669,14 +669,14 @@ impl Keeper {
                 self.fade_spread();
                 for session in sessions {
                     let Some(&slot) = self.by_id.get(&session) else { continue };
-                    let renewed = self.session(slot).renewed(now, number, effects);
+                    let renewed = self.session(slot).on_renewed(now, number, effects);
                     self.apply_effects(now, slot, effects);
                     self.unless_over(slot, renewed);
                 }
             }
             ServerEvent::Revoked { session, ticket, why } => {
                 let Some(&slot) = self.by_id.get(&session) else { return };
-                if let Some((request, ends)) = self.session(slot).revoked(ticket) {
+                if let Some((request, ends)) = self.session(slot).on_revoked(ticket) {
                     self.revoked(request, ends, why);
                 }
             }
@@ -702,7 +702,7 @@ impl Keeper {
                 let Some(slot) = self.by_key.remove(&key) else { return };
                 self.by_id.insert(session, slot);
                 self.streams.served(now.at);
-                let opened = self.session(slot).opened(now, session, number);
+                let opened = self.session(slot).on_opened(now, session, number);
                 self.unless_over(slot, opened);
             }
             ServerEvent::Resumed { key, part, more } => {
@@ -712,13 +712,13 @@ impl Keeper {
                     self.streams.served(now.at);
                 }
 
-                let resumed = self.session(slot).resumed(now, part, more, effects);
+                let resumed = self.session(slot).on_resumed(now, part, more, effects);
                 self.apply_effects(now, slot, effects);
                 self.unless_over(slot, resumed);
             }
             ServerEvent::Outcome { session, ticket, outcome } => {
                 let Some(&slot) = self.by_id.get(&session) else { return };
-                self.session(slot).outcome(now, ticket, outcome, effects);
+                self.session(slot).on_outcome(now, ticket, outcome, effects);
                 self.apply_effects(now, slot, effects);
             }
             ServerEvent::Superseded { key } => {
@@ -742,8 +742,8 @@ impl Keeper {
         }
     }
 
-    fn unless_over(&mut self, slot: Slot, result: Result<(), Over>) {
-        if result == Err(Over) {
+    fn unless_over(&mut self, slot: Slot, result: Result<(), LeaseExpired>) {
+        if result == Err(LeaseExpired) {
             self.lose(slot, LostReason::Expired);
         }
     }
@@ -756,13 +756,13 @@ impl Keeper {
             if is_new && !error.is_transient() && error.retry_after.is_none() {
                 self.end_session(slot, Err(error));
             } else {
-                self.session(slot).attach_later(now, &error);
+                self.session(slot).on_attach_rejected(now, &error);
             }
         } else if let Some(&slot) = self.by_id.get(&session) {
             if error.is_not_attached() {
-                self.session(slot).attach_again(now);
+                self.session(slot).schedule_resume(now);
             } else {
-                for request in self.session(slot).renew_later(now, &error) {
+                for request in self.session(slot).on_renewal_rejected(now, &error) {
                     // The cluster does not allow the new TTL. The lock stays held with the old one.
                     self.respond(request, Err(error.clone().into()));
                 }

@@ -37,7 +37,7 @@ impl ClientSession {
         self.hold_limit = HoldLimit::Passed;
     }
 
-    pub(super) fn is_overdue(&self) -> bool {
+    pub(super) fn is_past_max_hold(&self) -> bool {
         self.hold_limit == HoldLimit::Passed
     }
 
@@ -48,7 +48,7 @@ impl ClientSession {
     /// Explains an expired lease if the cause was on the client's side. Returns `None` if the
     /// servers may be at fault.
     pub(crate) fn why_no_renewal_was_sent(&self) -> Option<&'static str> {
-        if !self.is_renewed() {
+        if !self.should_keep_renewing() {
             return Some("automatic renewal is off");
         }
         let was_paused = self.is_attached() && !self.lease.has_pending();
@@ -69,10 +69,10 @@ impl ClientSession {
         }
     }
 
-    pub(super) fn close_later(&mut self, now: Now, error: &OpError) {
+    pub(super) fn on_close_rejected(&mut self, now: Now, error: &OpError) {
         if self.closing == CloseState::Sent {
             self.closing = CloseState::Wanted;
-            self.close_at = Some(now.at + self.pause(now, error));
+            self.close_at = Some(now.at + self.retry_delay(now, error));
             self.note_rejection(now, error);
         }
     }
@@ -94,10 +94,10 @@ impl ClientSession {
     /// A lease normally expires later on the cluster than on the client, which gives the holder
     /// time to stop its work. The close waits until that later time, so that it does not free the
     /// locks any sooner.
-    pub(crate) fn left_behind(self, now: Now) -> Option<ClientSession> {
+    pub(crate) fn into_left_behind(self, now: Now) -> Option<ClientSession> {
         // A lock that has exceeded its maximum hold time may still be in use, so let its lease
         // expire instead of closing the session.
-        if self.is_overdue() && self.holds_locks() {
+        if self.is_past_max_hold() && self.holds_locks() {
             return None;
         }
 
@@ -123,7 +123,7 @@ impl ClientSession {
         })
     }
 
-    /// Whether this session came from [`left_behind`](Self::left_behind).
+    /// Whether this session came from [`into_left_behind`](Self::into_left_behind).
     pub(crate) fn is_left_behind(&self) -> bool {
         self.id.is_some() && self.cell.is_none()
     }
@@ -143,7 +143,7 @@ impl ClientSession {
     }
 
     /// Whether the session only waits for lock delays to pass.
-    pub(crate) fn only_delays(&self) -> bool {
+    pub(crate) fn only_waits_for_lock_delays(&self) -> bool {
         self.has_lock_delay() && self.tickets.are_all_lost()
     }
 

@@ -16,7 +16,7 @@ impl ClientSession {
     /// session is not renewed automatically.
     pub(crate) fn until_renewal(&self, now: Now) -> Option<Duration> {
         let at = self.renew_at?;
-        if at <= now.at || !self.is_renewed() || self.lease.has_pending() {
+        if at <= now.at || !self.should_keep_renewing() || self.lease.has_pending() {
             return None;
         }
         Some(at - now.at)

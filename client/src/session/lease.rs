@@ -140,7 +140,7 @@ impl Lease {
 
     /// Reverts to the last accepted TTL after the cluster has rejected a renewal. Returns whether
     /// the TTL changed.
-    pub(crate) fn forget_ttl(&mut self) -> bool {
+    pub(crate) fn revert_ttl(&mut self) -> bool {
         let taken = self.highest_acked.map_or(self.ttl, |(_, renewal)| renewal.ttl);
         std::mem::replace(&mut self.ttl, taken) != taken
     }
@@ -230,14 +230,14 @@ pub(crate) fn response_limit(ttl: Duration, left: Option<Duration>, endpoints: u
     (ttl / 9).min(share).clamp(RESPONSE_LIMIT_MIN, RESPONSE_LIMIT_MAX)
 }
 
-/// An atomic deadline on the lease clock: a time in nanoseconds, [`OVER`] or [`NEVER`].
+/// An atomic deadline on the lease clock: a time in nanoseconds, [`EXPIRED`] or [`NEVER`].
 ///
-/// The first thread that sees the deadline pass sets it to [`OVER`], which is final. A late renewal
+/// The first thread that sees the deadline pass sets it to [`EXPIRED`], which is final. A late renewal
 /// therefore cannot revive a lock that has already been observed as lost.
 #[derive(Debug)]
 struct Deadline(AtomicU64);
 
-const OVER: u64 = 0;
+const EXPIRED: u64 = 0;
 const NEVER: u64 = u64::MAX;
 
 impl Deadline {
@@ -250,7 +250,7 @@ impl Deadline {
         loop {
             let deadline = self.0.load(Ordering::Acquire);
             match deadline {
-                OVER => return None,
+                EXPIRED => return None,
                 NEVER => return Some(Duration::MAX),
                 _ => {}
             }
@@ -261,7 +261,10 @@ impl Deadline {
             }
 
             // If another thread has moved the deadline since the load, check again.
-            if self.0.compare_exchange(deadline, OVER, Ordering::AcqRel, Ordering::Acquire).is_ok()
+            if self
+                .0
+                .compare_exchange(deadline, EXPIRED, Ordering::AcqRel, Ordering::Acquire)
+                .is_ok()
             {
                 return None;
             }
@@ -271,12 +274,12 @@ impl Deadline {
     /// Moves the deadline, or removes it if `at` is `None`. Does nothing and returns `false` if it
     /// is already marked as expired.
     fn set(&self, at: Option<BootTime>) -> bool {
-        let moved = |old| (old != OVER).then_some(at.map_or(NEVER, BootTime::nanos));
+        let moved = |old| (old != EXPIRED).then_some(at.map_or(NEVER, BootTime::nanos));
         self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, moved).is_ok()
     }
 
     fn end(&self) {
-        self.0.store(OVER, Ordering::Release);
+        self.0.store(EXPIRED, Ordering::Release);
     }
 }
 
@@ -465,9 +468,9 @@ mod tests {
         assert_eq!(lease.on_response(Number(1), at(10)), RenewalResponse::Until(at(8_910)));
         lease.ttl = Duration::from_secs(60);
         lease.queue(Number(2), at(1_000));
-        assert!(lease.forget_ttl());
+        assert!(lease.revert_ttl());
         assert_eq!(lease.ttl, Duration::from_secs(9));
-        assert!(!lease.forget_ttl());
+        assert!(!lease.revert_ttl());
     }
 
     #[test]

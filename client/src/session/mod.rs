@@ -8,7 +8,7 @@
 //! - When the cluster ends a session or its local deadline passes, its locks are permanently lost.
 //!   The cluster's clock stops during an outage, though, so the cluster may still consider the
 //!   locks held. The client then resumes the session once more, only to close it. See
-//!   [`ClientSession::left_behind`].
+//!   [`ClientSession::into_left_behind`].
 //! - Only an attached session sends lock operations and renewals. The resume response shows which
 //!   of them must be resent.
 
@@ -63,7 +63,7 @@ const RENEWAL_INTERVAL_GRANTED: Duration = Duration::from_millis(500);
 
 /// The session has expired, so its locks are lost.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Over;
+pub(crate) struct LeaseExpired;
 
 #[derive(Debug, PartialEq)]
 enum Stage {
@@ -101,7 +101,7 @@ pub(crate) struct ClientSession {
     cell: Option<Arc<LeaseCell>>,
     /// Whether the TTL has changed since the open. If so, every renewal includes it, in case an
     /// earlier renewal was lost.
-    names_ttl: bool,
+    must_send_ttl: bool,
     renew_at: Option<Instant>,
     /// Whether a renewal is needed even without automatic renewal: after the grant, for `extend`,
     /// or after a rejection.
@@ -157,7 +157,7 @@ impl ClientSession {
             lease: Lease::new(terms),
             endpoints,
             cell: None,
-            names_ttl: false,
+            must_send_ttl: false,
             renew_at: None,
             owes_renewal: false,
             extends: Vec::new(),
@@ -227,7 +227,7 @@ impl ClientSession {
 
     /// The delay before retrying a rejected operation: what the server requested, capped at a
     /// quarter of the remaining lease.
-    fn pause(&self, now: Now, error: &OpError) -> Duration {
+    fn retry_delay(&self, now: Now, error: &OpError) -> Duration {
         let pause = error.retry_after.unwrap_or(RETRY_PAUSE);
         self.remaining(now).map_or(pause, |left| pause.min((left / 4).max(RETRY_PAUSE)))
     }
@@ -281,7 +281,7 @@ impl ClientSession {
         let secret = self.secret.to_vec().into();
         match self.id {
             Some(session) => {
-                self.tickets.resuming();
+                self.tickets.prepare_resume();
                 Op::Resume(v1::ResumeSession {
                     key: key.0,
                     session: session.0,
@@ -326,15 +326,15 @@ impl ClientSession {
     }
 
     /// Schedules a retry of an open or resume that was rejected with a transient error.
-    pub(crate) fn attach_later(&mut self, now: Now, error: &OpError) {
+    pub(crate) fn on_attach_rejected(&mut self, now: Now, error: &OpError) {
         self.stage = Stage::Detached;
-        self.attach_at = Some(now.at + self.pause(now, error));
+        self.attach_at = Some(now.at + self.retry_delay(now, error));
         self.note_rejection(now, error);
     }
 
     /// Schedules a resume of a session that the server may have lost track of. Waits briefly if the
     /// last attach was just now.
-    pub(crate) fn attach_again(&mut self, now: Now) {
+    pub(crate) fn schedule_resume(&mut self, now: Now) {
         if self.stage == Stage::Attached {
             self.stage = Stage::Detached;
             let earliest = self.attached_at.map_or(now.at, |at| at + RETRY_PAUSE);
@@ -349,12 +349,12 @@ impl ClientSession {
         self.stage == Stage::Detached && self.attach_at.is_none_or(|at| at <= now.at)
     }
 
-    pub(crate) fn opened(
+    pub(crate) fn on_opened(
         &mut self,
         now: Now,
         session: SessionId,
         number: Number,
-    ) -> Result<(), Over> {
+    ) -> Result<(), LeaseExpired> {
         self.id = Some(session);
         self.stage = Stage::Attached;
         self.note_response();
@@ -365,18 +365,18 @@ impl ClientSession {
             }
             // The response is too late or has an unknown renewal number, so there is no
             // valid lease.
-            RenewalResponse::Late | RenewalResponse::Known => Err(Over),
+            RenewalResponse::Late | RenewalResponse::Known => Err(LeaseExpired),
         }
     }
 
     /// Handles one part of a resume response. The effects are produced when the last part arrives.
-    pub(crate) fn resumed(
+    pub(crate) fn on_resumed(
         &mut self,
         now: Now,
         part: Resumed,
         more: bool,
         effects: &mut Effects,
-    ) -> Result<(), Over> {
+    ) -> Result<(), LeaseExpired> {
         // A session without an ID has sent an open rather than a resume, so it ignores
         // this response.
         if self.id.is_none() {
@@ -397,11 +397,11 @@ impl ClientSession {
         self.stage = Stage::Attached;
         self.note_response();
 
-        self.renewed(now, whole.number, effects)?;
+        self.on_renewed(now, whole.number, effects)?;
         if self.lease.has_pending() {
             self.renew_at = Some(now.at);
         }
-        self.tickets.resumed(&whole, effects);
+        self.tickets.on_resumed(&whole, effects);
         Ok(())
     }
 
@@ -410,7 +410,7 @@ impl ClientSession {
     pub(crate) fn wants_renewal(&self, now: Now) -> bool {
         self.is_attached()
             && !self.is_closing()
-            && self.is_renewed()
+            && self.should_keep_renewing()
             && (self.renew_at.is_some_and(|at| at <= now.at) || self.is_renewal_late(now))
     }
 
@@ -421,8 +421,8 @@ impl ClientSession {
         is_low && !self.lease.has_pending()
     }
 
-    fn is_renewed(&self) -> bool {
-        if self.is_overdue() {
+    fn should_keep_renewing(&self) -> bool {
+        if self.is_past_max_hold() {
             return false;
         }
         self.kind != LeaseUse::Manual
@@ -442,7 +442,7 @@ impl ClientSession {
     pub(crate) fn extend(&mut self, now: Now, request: AcquireId, ttl: Duration) -> bool {
         let ttl = if self.kind != LeaseUse::Manual { ttl.max(self.lease.ttl) } else { ttl };
         let has_changed = std::mem::replace(&mut self.lease.ttl, ttl) != ttl;
-        self.names_ttl |= has_changed;
+        self.must_send_ttl |= has_changed;
         self.extends.push((request, None));
         self.renew_now(now);
         has_changed
@@ -456,9 +456,14 @@ impl ClientSession {
         std::mem::take(&mut self.extends).into_iter().map(|(request, _)| request).collect()
     }
 
-    /// Records that renewal `number` is being queued, and schedules the next after `pause`. Returns
+    /// Records that renewal `number` is being queued, and schedules the next after `next_in`. Returns
     /// the TTL to send, if any.
-    pub(crate) fn renew(&mut self, now: Now, number: Number, pause: Duration) -> Option<Duration> {
+    pub(crate) fn queue_renewal(
+        &mut self,
+        now: Now,
+        number: Number,
+        next_in: Duration,
+    ) -> Option<Duration> {
         let shortened_deadline = self.lease.queue(number, now.boot);
         if let Some(deadline) = shortened_deadline
             && let Some(cell) = &self.cell
@@ -469,10 +474,10 @@ impl ClientSession {
             queued.get_or_insert(number);
         }
 
-        self.renew_at = Some(now.at + pause);
+        self.renew_at = Some(now.at + next_in);
         let limit = self.response_limit(now);
         self.expect_response(now, limit);
-        self.names_ttl.then_some(self.lease.asked_ttl())
+        self.must_send_ttl.then_some(self.lease.asked_ttl())
     }
 
     /// Time between two renewals.
@@ -489,21 +494,21 @@ impl ClientSession {
 
     /// Handles the response that the cluster has applied all renewals up to `number`. It may arrive
     /// on any stream.
-    pub(crate) fn renewed(
+    pub(crate) fn on_renewed(
         &mut self,
         now: Now,
         number: Number,
         effects: &mut Effects,
-    ) -> Result<(), Over> {
+    ) -> Result<(), LeaseExpired> {
         match self.lease.on_response(number, now.boot) {
-            RenewalResponse::Late => return Err(Over),
+            RenewalResponse::Late => return Err(LeaseExpired),
             RenewalResponse::Known => return Ok(()),
             RenewalResponse::Until(deadline) => {
                 let cell = self.cell.as_ref().expect("a session that renews was opened");
                 // If a guard has already seen the old deadline pass, the lock stays lost despite
                 // this response.
                 if !cell.set(deadline) {
-                    return Err(Over);
+                    return Err(LeaseExpired);
                 }
             }
         }
@@ -536,7 +541,7 @@ impl ClientSession {
     /// Limits a revoked lock to the current lease, as the cluster does. A revocation arrives before
     /// the response to any later renewal, so the current lease includes no time gained after it. If
     /// the lock is held, returns its request and expiry time.
-    pub(crate) fn revoked(&mut self, ticket: Ticket) -> Option<(AcquireId, BootTime)> {
+    pub(crate) fn on_revoked(&mut self, ticket: Ticket) -> Option<(AcquireId, BootTime)> {
         let held_until = self.lease.deadline()?;
         let free_at = self.lease.free_at()?;
         self.tickets.revoke(ticket, LockEnd { held_until, free_at })
@@ -544,20 +549,20 @@ impl ClientSession {
 
     /// Handles a rejected renewal. If a new TTL is not allowed, restores the last accepted TTL and
     /// returns the calls to fail.
-    pub(crate) fn renew_later(&mut self, now: Now, error: &OpError) -> Vec<AcquireId> {
+    pub(crate) fn on_renewal_rejected(&mut self, now: Now, error: &OpError) -> Vec<AcquireId> {
         if self.is_closing() {
-            self.close_later(now, error);
+            self.on_close_rejected(now, error);
             return Vec::new();
         }
 
         let is_final = !error.is_transient() && error.retry_after.is_none();
-        if is_final && self.lease.forget_ttl() {
+        if is_final && self.lease.revert_ttl() {
             self.renew_now(now);
             self.note_response();
             return self.take_extends();
         }
 
-        self.renew_at = Some(now.at + self.pause(now, error));
+        self.renew_at = Some(now.at + self.retry_delay(now, error));
         self.owes_renewal = true;
         self.set_at_risk(true);
         self.note_rejection(now, error);
@@ -572,7 +577,7 @@ impl ClientSession {
 
     /// Whether the local deadline has passed. If so, marks the lease as expired, so that no later
     /// response can extend it.
-    pub(crate) fn is_over(&self) -> bool {
+    pub(crate) fn is_expired(&self) -> bool {
         self.cell.as_ref().is_some_and(|cell| cell.remaining().is_none())
     }
 
@@ -584,7 +589,7 @@ impl ClientSession {
     /// Marks the lease as at risk if a renewal is due but cannot be sent.
     pub(crate) fn note_risk(&self, now: Now) {
         let is_due = self.renew_at.is_some_and(|at| at <= now.at);
-        if is_due && !self.is_attached() && self.is_renewed() {
+        if is_due && !self.is_attached() && self.should_keep_renewing() {
             self.set_at_risk(true);
         }
     }
@@ -602,7 +607,7 @@ impl ClientSession {
         self.tickets.acquire(request, lock, wait, now.boot);
     }
 
-    pub(crate) fn outcome(
+    pub(crate) fn on_outcome(
         &mut self,
         now: Now,
         ticket: Ticket,
@@ -611,9 +616,9 @@ impl ClientSession {
     ) {
         if let TicketResponse::Error(error) = &outcome {
             if error.is_not_attached() {
-                self.attach_again(now);
+                self.schedule_resume(now);
             } else if ticket == Ticket::NONE {
-                self.close_later(now, error);
+                self.on_close_rejected(now, error);
             } else if error.is_busy() {
                 // The leader may be overloaded, or partitioned with a full queue. Renew soon to
                 // find out. An overloaded leader still commits renewals. A partitioned leader
@@ -623,7 +628,7 @@ impl ClientSession {
         }
 
         let held_before = self.tickets.held();
-        self.tickets.outcome(ticket, outcome, now, &self.lease, effects);
+        self.tickets.on_outcome(ticket, outcome, now, &self.lease, effects);
         let was_granted = self.tickets.held() > held_before;
 
         // Without automatic renewal, renew once now, so that the lock starts with its full TTL. A
@@ -684,7 +689,7 @@ impl ClientSession {
             // A detached session cannot renew, so this timer fires only once, to mark the lease as
             // at risk.
             let is_armed = if is_attached { !is_closing } else { at > now.at };
-            is_armed && self.is_renewed()
+            is_armed && self.should_keep_renewing()
         });
         let idle_since = if is_closing { None } else { self.idle_since };
         let close_at = if is_attached { self.close_at } else { None };

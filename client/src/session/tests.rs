@@ -47,7 +47,7 @@ impl Rig {
         rig.ops();
         let mut effects = Vec::new();
         let granted = TicketResponse::Granted(FencingToken::from(5));
-        rig.session.outcome(rig.now(), Ticket(1), granted, &mut effects);
+        rig.session.on_outcome(rig.now(), Ticket(1), granted, &mut effects);
         rig
     }
 
@@ -66,25 +66,25 @@ impl Rig {
         self.session.attach(self.now(), Key(self.number), Number(self.number), Attachment(1))
     }
 
-    fn opened(&mut self, number: u64) -> Result<(), Over> {
-        self.session.opened(self.now(), SessionId(9), Number(number))
+    fn opened(&mut self, number: u64) -> Result<(), LeaseExpired> {
+        self.session.on_opened(self.now(), SessionId(9), Number(number))
     }
 
-    fn resumed(&mut self, number: u64) -> Result<(), Over> {
+    fn resumed(&mut self, number: u64) -> Result<(), LeaseExpired> {
         let held = vec![(Ticket(1), FencingToken::from(5))];
         let part = Resumed { held, acked: Ticket(1), number: Number(number), ..Resumed::default() };
-        self.session.resumed(self.now(), part, false, &mut Vec::new())
+        self.session.on_resumed(self.now(), part, false, &mut Vec::new())
     }
 
     fn renew(&mut self) -> u64 {
         self.number += 1;
         let interval = self.session.renewal_interval();
-        self.session.renew(self.now(), Number(self.number), interval);
+        self.session.queue_renewal(self.now(), Number(self.number), interval);
         self.number
     }
 
-    fn renewed(&mut self, number: u64) -> Result<(), Over> {
-        self.session.renewed(self.now(), Number(number), &mut Vec::new())
+    fn renewed(&mut self, number: u64) -> Result<(), LeaseExpired> {
+        self.session.on_renewed(self.now(), Number(number), &mut Vec::new())
     }
 
     fn ops(&mut self) -> Vec<Op> {
@@ -117,10 +117,10 @@ fn no_operation_is_sent_until_the_open_or_resume_completes() {
 fn a_lost_session_is_closed_once_it_would_have_expired_on_the_cluster() {
     let mut rig = Rig::holding(LeaseUse::Shared, 9);
     rig.pass(8_910);
-    assert!(rig.session.is_over());
+    assert!(rig.session.is_expired());
     let now = rig.now();
     let lost = std::mem::replace(&mut rig.session, Rig::new(LeaseUse::Shared, 9).session);
-    rig.session = lost.left_behind(now).expect("the session held a lock");
+    rig.session = lost.into_left_behind(now).expect("the session held a lock");
     assert!(matches!(rig.attach(), Op::Resume(v1::ResumeSession { session: 9, .. })));
     rig.resumed(1).unwrap();
     assert!(rig.ops().is_empty(), "others could get the lock too early");
@@ -142,7 +142,7 @@ fn a_session_is_lost_if_its_open_response_arrives_after_the_deadline() {
     let mut rig = Rig::new(LeaseUse::Shared, 9);
     rig.attach();
     rig.pass(8_910);
-    assert_eq!(rig.opened(1), Err(Over));
+    assert_eq!(rig.opened(1), Err(LeaseExpired));
 }
 
 #[test]
@@ -164,8 +164,8 @@ fn renewals_are_due_every_third_of_the_ttl_and_a_late_response_loses_the_session
     assert_eq!(rig.renewed(next), Ok(()), "a millisecond before the deadline");
     let last = rig.renew();
     rig.pass(8_910);
-    assert_eq!(rig.renewed(last), Err(Over));
-    assert!(rig.session.is_over());
+    assert_eq!(rig.renewed(last), Err(LeaseExpired));
+    assert!(rig.session.is_expired());
 }
 
 #[test]
@@ -177,7 +177,7 @@ fn a_renewal_cannot_revive_a_lease_that_a_guard_saw_expire() {
     rig.pass(6_000);
     assert_eq!(rig.session.cell().unwrap().remaining(), None);
     // The response is handled with a timestamp from before the guard saw the lease expire.
-    assert_eq!(rig.session.renewed(moment, Number(number), &mut Vec::new()), Err(Over));
+    assert_eq!(rig.session.on_renewed(moment, Number(number), &mut Vec::new()), Err(LeaseExpired));
 }
 
 #[test]
@@ -259,7 +259,7 @@ fn a_rejected_close_is_retried() {
         rig.session.close();
         assert!(matches!(rig.ops()[..], [Op::Close(_)]));
         let rejected = TicketResponse::Error(rejection(reason, Some(300)));
-        rig.session.outcome(rig.now(), Ticket::NONE, rejected, &mut Vec::new());
+        rig.session.on_outcome(rig.now(), Ticket::NONE, rejected, &mut Vec::new());
         assert!(rig.ops().is_empty(), "{reason}: retried without a delay");
         assert_eq!(rig.wakes_in(), Some(Duration::from_millis(300)), "{reason}");
         rig.pass(300);
@@ -274,7 +274,7 @@ fn a_leader_that_stays_busy_for_five_seconds_causes_a_failover() {
     let mut waited = 0;
     while !rig.session.has_timed_out(rig.now()) {
         rig.attach();
-        rig.session.attach_later(rig.now(), &rejection("QUEUE_BUSY", Some(300)));
+        rig.session.on_attach_rejected(rig.now(), &rejection("QUEUE_BUSY", Some(300)));
         rig.pass(300);
         waited += 300;
         assert!(waited < 6_000);
@@ -287,7 +287,7 @@ fn retry_after_cannot_delay_a_renewal_until_the_lease_expires() {
     let mut rig = Rig::holding(LeaseUse::Shared, 2);
     rig.pass(700);
     rig.renew();
-    rig.session.renew_later(rig.now(), &rejection("QUEUE_BUSY", Some(5_000)));
+    rig.session.on_renewal_rejected(rig.now(), &rejection("QUEUE_BUSY", Some(5_000)));
     assert_eq!(rig.wakes_in(), Some(Duration::from_millis(1_250) / 4));
     rig.pass(313);
     assert!(rig.session.wants_renewal(rig.now()));
@@ -298,11 +298,11 @@ fn a_rejected_ttl_fails_the_extend_call_and_renewals_use_the_old_ttl() {
     let mut rig = Rig::holding(LeaseUse::Shared, 9);
     rig.session.extend(rig.now(), AcquireId(7), Duration::from_secs(3_600));
     rig.renew();
-    let failed = rig.session.renew_later(rig.now(), &rejection("INVALID_ARGUMENT", None));
+    let failed = rig.session.on_renewal_rejected(rig.now(), &rejection("INVALID_ARGUMENT", None));
     assert_eq!(failed, [AcquireId(7)]);
     assert!(rig.session.wants_renewal(rig.now()));
     rig.number += 1;
-    let names = rig.session.renew(rig.now(), Number(rig.number), Duration::from_secs(3));
+    let names = rig.session.queue_renewal(rig.now(), Number(rig.number), Duration::from_secs(3));
     assert_eq!(names, Some(Duration::from_secs(9)));
 }
 
@@ -332,11 +332,11 @@ fn an_open_whose_response_was_lost_is_retried_so_that_the_session_can_be_closed(
 fn a_not_attached_error_causes_an_immediate_resume_but_no_busy_loop() {
     let mut rig = Rig::holding(LeaseUse::Shared, 9);
     rig.pass(500);
-    rig.session.attach_again(rig.now());
+    rig.session.schedule_resume(rig.now());
     assert!(rig.session.wants_attachment(rig.now()));
     rig.attach();
     rig.resumed(1).unwrap();
-    rig.session.attach_again(rig.now());
+    rig.session.schedule_resume(rig.now());
     assert!(!rig.session.wants_attachment(rig.now()));
     rig.pass(100);
     assert!(rig.session.wants_attachment(rig.now()));
@@ -389,14 +389,14 @@ fn an_empty_session_is_unused_after_one_ttl_if_shared_and_otherwise_immediately(
     assert!(!rig.session.is_unused(rig.now()));
     rig.session.tickets.abandon(AcquireId(1));
     assert!(!rig.session.is_unused(rig.now()), "the release is still pending");
-    rig.session.outcome(rig.now(), Ticket(1), TicketResponse::Finished, &mut Vec::new());
+    rig.session.on_outcome(rig.now(), Ticket(1), TicketResponse::Finished, &mut Vec::new());
     assert!(!rig.session.is_unused(rig.now()));
     rig.pass(9_000);
     assert!(rig.session.is_unused(rig.now()));
 
     let mut rig = Rig::holding(LeaseUse::Manual, 9);
     rig.session.tickets.abandon(AcquireId(1));
-    rig.session.outcome(rig.now(), Ticket(1), TicketResponse::Finished, &mut Vec::new());
+    rig.session.on_outcome(rig.now(), Ticket(1), TicketResponse::Finished, &mut Vec::new());
     assert!(rig.session.is_unused(rig.now()));
 }
 
@@ -404,7 +404,7 @@ fn an_empty_session_is_unused_after_one_ttl_if_shared_and_otherwise_immediately(
 fn a_stale_idle_timer_does_not_cause_a_busy_loop() {
     let mut rig = Rig::holding(LeaseUse::Shared, 9);
     rig.session.tickets.abandon(AcquireId(1));
-    rig.session.outcome(rig.now(), Ticket(1), TicketResponse::Finished, &mut Vec::new());
+    rig.session.on_outcome(rig.now(), Ticket(1), TicketResponse::Finished, &mut Vec::new());
     assert!(!rig.session.is_unused(rig.now()));
     // The check above started the idle timer. Now a resume reports the lock as still held, so the
     // session must release it again and is no longer idle. The timer must be cleared, or it would
@@ -430,7 +430,7 @@ fn rejected_opens_and_renewals_honor_retry_after() {
     };
     let mut rig = Rig::new(LeaseUse::Shared, 9);
     rig.attach();
-    rig.session.attach_later(rig.now(), &after(250));
+    rig.session.on_attach_rejected(rig.now(), &after(250));
     assert!(!rig.session.wants_attachment(rig.now()));
     rig.pass(250);
     assert!(rig.session.wants_attachment(rig.now()));
@@ -438,7 +438,7 @@ fn rejected_opens_and_renewals_honor_retry_after() {
     let mut rig = Rig::holding(LeaseUse::Shared, 9);
     rig.pass(3_000);
     rig.renew();
-    rig.session.renew_later(rig.now(), &after(250));
+    rig.session.on_renewal_rejected(rig.now(), &after(250));
     assert!(!rig.session.wants_renewal(rig.now()) && rig.session.cell().unwrap().is_at_risk());
     rig.pass(250);
     assert!(rig.session.wants_renewal(rig.now()));
@@ -452,7 +452,7 @@ fn a_busy_leader_counts_as_responsive_but_a_server_without_a_leader_does_not() {
         rig.session.detach();
         for _ in 0..10 {
             rig.attach();
-            rig.session.attach_later(rig.now(), &error);
+            rig.session.on_attach_rejected(rig.now(), &error);
             rig.pass(100);
         }
         assert_eq!(rig.session.has_timed_out(rig.now()), is_silent, "{reason}");
@@ -468,7 +468,7 @@ fn acquires_at_an_overloaded_leader_back_off_and_cause_a_renewal_instead_of_a_re
         if !rig.ops().is_empty() {
             sent_at_ms.push(ms);
             let busy = TicketResponse::Error(rejection("QUEUE_BUSY", Some(100)));
-            rig.session.outcome(rig.now(), Ticket(2), busy, &mut Vec::new());
+            rig.session.on_outcome(rig.now(), Ticket(2), busy, &mut Vec::new());
         }
         assert!(!rig.session.is_missing_response(rig.now()), "a resume would hold up renewals");
         rig.pass(100);
@@ -485,7 +485,7 @@ fn a_waiter_renews_every_three_seconds_despite_a_long_ttl() {
     rig.opened(1).unwrap();
     rig.pass(10_000);
     assert!(!rig.session.wants_renewal(rig.now()));
-    rig.session.outcome(
+    rig.session.on_outcome(
         rig.now(),
         Ticket(1),
         TicketResponse::Queued { position: 1 },
@@ -496,7 +496,7 @@ fn a_waiter_renews_every_three_seconds_despite_a_long_ttl() {
     rig.pass(1);
     assert!(rig.session.wants_renewal(rig.now()));
     let granted = TicketResponse::Granted(FencingToken::from(5));
-    rig.session.outcome(rig.now(), Ticket(1), granted, &mut Vec::new());
+    rig.session.on_outcome(rig.now(), Ticket(1), granted, &mut Vec::new());
     let number = rig.renew();
     rig.renewed(number).unwrap();
     rig.pass(29_999);
@@ -513,7 +513,7 @@ fn a_grant_to_a_waiter_is_not_confirmed_by_an_earlier_renewal() {
         rig.session.acquire(rig.now(), AcquireId(1), Arc::default(), None);
         rig.attach();
         rig.opened(1).unwrap();
-        rig.session.outcome(
+        rig.session.on_outcome(
             rig.now(),
             Ticket(1),
             TicketResponse::Queued { position: 1 },
@@ -526,7 +526,7 @@ fn a_grant_to_a_waiter_is_not_confirmed_by_an_earlier_renewal() {
             renewal: Number(renewal),
             lasts: Duration::from_secs(10),
         };
-        rig.session.outcome(
+        rig.session.on_outcome(
             rig.now(),
             Ticket(1),
             TicketResponse::GrantedUnconfirmed(grant),

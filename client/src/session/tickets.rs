@@ -18,7 +18,7 @@
 //! ticket 3, so the cluster never received it, and the client resends it. A grant that the client
 //! first learns of in a resume is also confirmed by resending.
 //!
-//! There is no I/O here: `session.rs` tracks the stream, passes in times and responses, and gets
+//! There is no I/O here: `mod.rs` tracks the stream, passes in times and responses, and gets
 //! back operations and effects.
 //!
 //! - `acked` is the lowest ticket that has had no response, not even "queued". The cluster may
@@ -156,7 +156,7 @@ pub(crate) struct Tickets {
     /// Tickets whose operation must be sent.
     unsent: BTreeSet<Ticket>,
     /// Tickets whose operation must be sent again, and when.
-    later: BTreeSet<(Instant, Ticket)>,
+    retries: BTreeSet<(Instant, Ticket)>,
     rate_limited: RateLimitedTickets,
     /// The number of responses due at each deadline. Operations sent together share a deadline, so
     /// there are few entries.
@@ -292,8 +292,8 @@ impl Tickets {
 
     /// Appends the operations that are due to `ops`, in ticket order.
     pub(crate) fn take_ops(&mut self, session: SessionId, now: Instant, ops: &mut Vec<Op>) {
-        while let Some(&(at, ticket)) = self.later.first().filter(|(at, _)| *at <= now) {
-            self.later.remove(&(at, ticket));
+        while let Some(&(at, ticket)) = self.retries.first().filter(|(at, _)| *at <= now) {
+            self.retries.remove(&(at, ticket));
             if self.entries.contains_key(&ticket) {
                 self.unsent.insert(ticket);
             }
@@ -342,7 +342,7 @@ impl Tickets {
 
     /// The time of the next retry or response deadline.
     pub(crate) fn wakes_at(&self) -> Option<Instant> {
-        let retry = self.later.first().map(|(at, _)| *at);
+        let retry = self.retries.first().map(|(at, _)| *at);
         [retry, self.rate_limited.next(), self.response_by()].into_iter().flatten().min()
     }
 
@@ -368,7 +368,7 @@ impl Tickets {
 
     /// Prepares for sending a resume, whose response must list every lock that is held at
     /// this point.
-    pub(crate) fn resuming(&mut self) {
+    pub(crate) fn prepare_resume(&mut self) {
         for entry in self.entries.values_mut() {
             entry.settled = matches!(entry.phase, Phase::Held(_) | Phase::Releasing(_));
             let is_in_flight = entry.response_by.take().is_some();
@@ -382,13 +382,13 @@ impl Tickets {
 
         // Clear all timers. The resume has its own timeout, and its response determines what
         // to resend.
-        self.later.clear();
+        self.retries.clear();
         self.rate_limited = RateLimitedTickets::default();
         self.awaited.clear();
     }
 
     /// Handles the response to a ticket's operation, or a later event for that ticket.
-    pub(crate) fn outcome(
+    pub(crate) fn on_outcome(
         &mut self,
         ticket: Ticket,
         outcome: TicketResponse,
@@ -416,16 +416,16 @@ impl Tickets {
                 let backoff = RETRY_PAUSE * 2u32.pow(doublings);
                 let pause = backoff.max(error.retry_after.unwrap_or_default());
                 entry.unacked_sends = 0;
-                self.later.insert((now.at + pause, ticket));
+                self.retries.insert((now.at + pause, ticket));
                 return self.await_response(ticket, None);
             }
             (_, TicketResponse::Error(error)) if error.is_transient() => {
                 let since = *entry.rejected_since.get_or_insert(now.at);
                 entry.unacked_sends = 0;
-                self.later.insert((now.at + error.retry_after.unwrap_or(RETRY_PAUSE), ticket));
+                self.retries.insert((now.at + error.retry_after.unwrap_or(RETRY_PAUSE), ticket));
                 return self.await_response(ticket, Some(since + BUSY_LIMIT));
             }
-            // The session is not attached to this stream. `session.rs` resumes it, which resends
+            // The session is not attached to this stream. `mod.rs` resumes it, which resends
             // the operation.
             (_, TicketResponse::Error(error)) if error.is_not_attached() => return,
 
@@ -448,7 +448,7 @@ impl Tickets {
                 return self.enter(ticket, Phase::Canceling);
             }
             (Phase::Asking | Phase::Queued, outcome) => match outcome {
-                TicketResponse::Granted(token) => return self.granted(ticket, token, effects),
+                TicketResponse::Granted(token) => return self.on_granted(ticket, token, effects),
                 // A lock delay keeps a lost lock from others for a while, by lengthening the lease
                 // on the cluster. A provisional grant has its own deadline, without that delay. So
                 // retry the acquire to get a grant for the full lease.
@@ -457,16 +457,16 @@ impl Tickets {
                 }
                 TicketResponse::GrantedUnconfirmed(grant) => {
                     let renewed = lease.queued_at(grant.renewal);
-                    return self.granted_unconfirmed(ticket, grant, renewed, now.boot, effects);
+                    return self.on_granted_unconfirmed(ticket, grant, renewed, now.boot, effects);
                 }
                 TicketResponse::Queued { position } => {
-                    return self.queued(ticket, position, effects);
+                    return self.on_queued(ticket, position, effects);
                 }
                 TicketResponse::NotAcquired(contention) => Effect::NotAcquired(contention),
                 TicketResponse::Finished
                 | TicketResponse::Forgotten
                 | TicketResponse::TakenBack { .. }
-                | TicketResponse::NotHolder => Effect::Over,
+                | TicketResponse::NotHolder => Effect::OutcomeLost,
                 TicketResponse::Error(error) => Effect::Failed(error),
             },
 
@@ -560,11 +560,11 @@ impl Tickets {
 
     /// Reconciles the tickets with a complete resume response. Releases locks and cancels waiters
     /// that have no local caller, and resends the requests that the cluster has not seen.
-    pub(crate) fn resumed(&mut self, response: &Resumed, effects: &mut Effects) {
+    pub(crate) fn on_resumed(&mut self, response: &Resumed, effects: &mut Effects) {
         let held: BTreeMap<Ticket, FencingToken> = response.held.iter().copied().collect();
         let queued: BTreeMap<Ticket, u32> = response.queued.iter().copied().collect();
         let finished: BTreeSet<Ticket> = response.finished.iter().copied().collect();
-        let is_over = |ticket: Ticket| ticket < response.acked || finished.contains(&ticket);
+        let has_completed = |ticket: Ticket| ticket < response.acked || finished.contains(&ticket);
 
         self.unsent.clear();
         let mut tickets: Vec<Ticket> = self.entries.keys().copied().collect();
@@ -578,12 +578,14 @@ impl Tickets {
                 // Retrying the acquire confirms the grant, or reveals that it has expired.
                 (Phase::Asking | Phase::Queued, _) if is_held => self.enter(ticket, Phase::Asking),
                 (Phase::Asking | Phase::Queued, Some(&position)) => {
-                    self.queued(ticket, position, effects)
+                    self.on_queued(ticket, position, effects)
                 }
                 // The cluster had queued this request, so its absence from the response means that
                 // it has completed.
-                (Phase::Queued, None) => self.end(ticket, Effect::Over, effects),
-                (Phase::Asking, None) if is_over(ticket) => self.end(ticket, Effect::Over, effects),
+                (Phase::Queued, None) => self.end(ticket, Effect::OutcomeLost, effects),
+                (Phase::Asking, None) if has_completed(ticket) => {
+                    self.end(ticket, Effect::OutcomeLost, effects)
+                }
 
                 (Phase::Held(_), _) if is_held || !entry.settled => {
                     if entry.update.is_some() {
@@ -596,7 +598,7 @@ impl Tickets {
                 (Phase::Releasing(_), _) if entry.settled && !is_held => {
                     self.end(ticket, entry.unknown_release_effect(), effects);
                 }
-                (Phase::Canceling, None) if is_over(ticket) && !is_held => {
+                (Phase::Canceling, None) if has_completed(ticket) && !is_held => {
                     self.remove(ticket);
                 }
 
@@ -621,8 +623,8 @@ impl Tickets {
         }
     }
 
-    fn granted(&mut self, ticket: Ticket, token: FencingToken, effects: &mut Effects) {
-        self.on_response(ticket);
+    fn on_granted(&mut self, ticket: Ticket, token: FencingToken, effects: &mut Effects) {
+        self.on_acquire_acked(ticket);
         self.set_phase(ticket, Phase::Held(token));
         let entry = &self.entries[&ticket];
         let unconfirmed = entry.unconfirmed.map(|(_, end)| end.held_until);
@@ -630,8 +632,8 @@ impl Tickets {
         effects.extend(entry.request.map(|request| (request, effect)));
     }
 
-    fn queued(&mut self, ticket: Ticket, position: u32, effects: &mut Effects) {
-        self.on_response(ticket);
+    fn on_queued(&mut self, ticket: Ticket, position: u32, effects: &mut Effects) {
+        self.on_acquire_acked(ticket);
         self.set_phase(ticket, Phase::Queued);
         if let Some(request) = self.entries[&ticket].request {
             effects.push((request, Effect::Queued { position }));
@@ -639,7 +641,7 @@ impl Tickets {
     }
 
     /// Records that the acquire has received a response.
-    fn on_response(&mut self, ticket: Ticket) {
+    fn on_acquire_acked(&mut self, ticket: Ticket) {
         self.unacked.remove(ticket);
         self.rate_limited.remove(ticket);
         self.await_response(ticket, None);
@@ -683,7 +685,7 @@ impl Tickets {
     }
 
     fn remove(&mut self, ticket: Ticket) -> Option<AcquireId> {
-        self.on_response(ticket);
+        self.on_acquire_acked(ticket);
         // Switching to `Asking`, which has no counter, removes the ticket from the `held` and
         // `queued` counts.
         self.set_phase(ticket, Phase::Asking);

@@ -18,7 +18,7 @@ pub(crate) enum Effect {
     Queued { position: u32 },
     NotAcquired(LockContention),
     // The request is no longer queued or held, but the response with its outcome was lost.
-    Over,
+    OutcomeLost,
     Failed(OpError),
     // The lock was lost before its release.
     Lost(LostReason),

@@ -32,7 +32,7 @@ impl Tickets {
     /// whose time the client does not know. The client therefore counts from the later of two times
     /// known to precede the grant: when it made the request, and when it queued the last renewal
     /// that was applied before the grant (`renewed`).
-    pub(super) fn granted_unconfirmed(
+    pub(super) fn on_granted_unconfirmed(
         &mut self,
         ticket: Ticket,
         grant: UnconfirmedGrant,
@@ -54,7 +54,7 @@ impl Tickets {
 
         entry.unconfirmed = Some((renewal, end));
         self.unconfirmed.insert((end, ticket));
-        self.granted(ticket, token, effects);
+        self.on_granted(ticket, token, effects);
     }
 
     /// Confirms every unexpired lock that was granted before the cluster applied renewal `applied`.

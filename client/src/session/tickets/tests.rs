@@ -65,7 +65,7 @@ impl Rig {
     fn receive(&mut self, ticket: u64, outcome: TicketResponse) -> Effects {
         let mut effects = Vec::new();
         let now = Now { boot: self.boot(), at: self.now };
-        self.tickets.outcome(Ticket(ticket), outcome, now, &self.lease, &mut effects);
+        self.tickets.on_outcome(Ticket(ticket), outcome, now, &self.lease, &mut effects);
         effects
     }
 
@@ -91,7 +91,7 @@ impl Rig {
             number: Number(0),
         };
         let mut effects = Vec::new();
-        self.tickets.resumed(&response, &mut effects);
+        self.tickets.on_resumed(&response, &mut effects);
         effects
     }
 }
@@ -138,7 +138,7 @@ fn each_response_to_an_acquire_produces_its_effect_once() {
     let cases = [
         (granted(5), Effect::Granted { token, attempts: 1, unconfirmed: None }),
         (TicketResponse::NotAcquired(contention.clone()), Effect::NotAcquired(contention)),
-        (TicketResponse::Finished, Effect::Over),
+        (TicketResponse::Finished, Effect::OutcomeLost),
         (error("QUEUE_FULL"), Effect::Failed(failure)),
     ];
     for queued_first in [false, true] {
@@ -196,7 +196,7 @@ fn an_abandoned_request_is_canceled_released_or_forgotten() {
 fn a_request_whose_retry_is_rejected_is_canceled() {
     let mut rig = Rig::asking(1);
     assert_eq!(rig.sent(), "A1/1");
-    rig.tickets.resuming();
+    rig.tickets.prepare_resume();
     assert_eq!(rig.resumed(&[(1, 5)], &[], &[], 1), []);
     assert_eq!(rig.sent(), "A1/1");
     let effects = rig.receive(1, error("PERMISSION_DENIED"));
@@ -349,12 +349,12 @@ fn a_resume_response_reconciles_requests_in_every_state() {
             }
             _ => {}
         }
-        rig.tickets.resuming();
+        rig.tickets.prepare_resume();
         let effects = rig.resumed(held, queued, finished, acked);
         let short = effects.iter().map(|(_, effect)| match effect {
             Effect::Granted { .. } => "granted",
             Effect::Queued { .. } => "queued",
-            Effect::Over => "over",
+            Effect::OutcomeLost => "over",
             Effect::Lost(LostReason::NotHolder) => "not held",
             Effect::Done => "released",
             other => panic!("{other:?}"),
@@ -369,7 +369,7 @@ fn orphaned_tickets_in_a_resume_response_are_released_or_canceled() {
     let mut rig = Rig::asking(1);
     rig.sent();
     rig.grant(1, 5);
-    rig.tickets.resuming();
+    rig.tickets.prepare_resume();
     assert_eq!(rig.resumed(&[(1, 5), (7, 77)], &[(8, 1)], &[], 1), []);
     assert_eq!(rig.sent(), "R7=77/2 C8/2");
     assert_eq!(
@@ -383,7 +383,7 @@ fn orphaned_tickets_in_a_resume_response_are_released_or_canceled() {
 fn a_lock_granted_during_a_resume_may_be_missing_from_the_resume_response() {
     let mut rig = Rig::asking(2);
     rig.sent();
-    rig.tickets.resuming();
+    rig.tickets.prepare_resume();
     rig.grant(1, 5);
     rig.grant(2, 6);
     rig.abandon(102);
@@ -403,7 +403,7 @@ fn the_response_timeout_grows_with_each_retry() {
         assert_eq!(rig.tickets.response_by(), Some(rig.now + s(limit)));
         assert_eq!(rig.tickets.wakes_at(), rig.tickets.response_by());
         rig.now += s(limit);
-        rig.tickets.resuming();
+        rig.tickets.prepare_resume();
         assert_eq!(rig.tickets.response_by(), None, "the resume has its own timeout");
         assert_eq!(rig.resumed(&[], &[], &[], 1), []);
     }
@@ -441,7 +441,7 @@ fn an_operation_that_keeps_getting_transient_errors_times_out() {
         rig.now += RETRY_PAUSE;
         assert_eq!(rig.sent(), "A1/1");
     }
-    rig.tickets.resuming();
+    rig.tickets.prepare_resume();
     rig.resumed(&[], &[], &[], 1);
     assert_eq!(rig.sent(), "A1/1");
     assert!(rig.tickets.response_by().unwrap() > rejected + BUSY_LIMIT);
