@@ -172,7 +172,7 @@ impl Timers {
 
 impl Keeper {
     pub(super) fn on_command(&mut self, now: Now, command: KeeperCommand) {
-        self.turn = now.boot;
+        self.recent_time = now.boot;
 
         match command {
             KeeperCommand::Close { done } => self.close(Some(done)),
@@ -193,7 +193,7 @@ impl Keeper {
                 let _ = reply.send(Ok(()));
             }
             KeeperCommand::Connect { request, reply } => {
-                self.begin_limited(now, request, CallState::Connecting { reply });
+                self.begin_call_with_timeout(now, request, CallState::Connecting { reply });
             }
             KeeperCommand::Acquire { request, wanted, reply } => {
                 self.acquire(now, request, wanted, reply)
@@ -212,9 +212,9 @@ impl Keeper {
                 };
 
                 if is_watch {
-                    self.begin(now, request, state);
+                    self.begin_call(now, request, state);
                 } else {
-                    self.begin_limited(now, request, state);
+                    self.begin_call_with_timeout(now, request, state);
                 }
                 self.unsent_reads.insert(request);
             }
@@ -224,19 +224,24 @@ impl Keeper {
                 let jittered = self.streams.random.around(CAPACITY_PAUSE, 0.5);
                 let pause = jittered.min(limit.unwrap_or(Duration::MAX));
 
-                self.begin(now, request, CallState::Pausing { reply });
+                self.begin_call(now, request, CallState::Pausing { reply });
                 self.set_timer(request, now.at + pause, Timer::PauseEnd);
             }
         }
     }
 
-    pub(super) fn begin(&mut self, now: Now, request: AcquireId, state: CallState) {
+    pub(super) fn begin_call(&mut self, now: Now, request: AcquireId, state: CallState) {
         self.calls.insert(request, Call { started: now.at, state, timers: SmallVec::new() });
     }
 
     /// Starts a call that fails unless it gets a response within the connect timeout.
-    pub(super) fn begin_limited(&mut self, now: Now, request: AcquireId, state: CallState) {
-        self.begin(now, request, state);
+    pub(super) fn begin_call_with_timeout(
+        &mut self,
+        now: Now,
+        request: AcquireId,
+        state: CallState,
+    ) {
+        self.begin_call(now, request, state);
         self.set_timer(request, now.at + self.connect_timeout, Timer::Limit);
     }
 
@@ -254,7 +259,7 @@ impl Keeper {
         }
     }
 
-    pub(super) fn finish(&mut self, request: AcquireId) -> Option<CallState> {
+    pub(super) fn remove_call(&mut self, request: AcquireId) -> Option<CallState> {
         self.clear_timers(request);
         self.calls.remove(&request).map(|call| call.state)
     }
@@ -262,7 +267,7 @@ impl Keeper {
     /// Completes a call and sends `result` to its caller, if still waiting. Acquires and reads use
     /// this only to fail, because their successful results carry a value.
     pub(super) fn respond(&mut self, request: AcquireId, result: Result<(), Error>) {
-        match self.finish(request) {
+        match self.remove_call(request) {
             Some(
                 CallState::Connecting { reply }
                 | CallState::Updating { reply, .. }
@@ -297,7 +302,7 @@ impl Keeper {
     }
 
     /// Completes all pending `connect` calls. Called when a stream to the client's cluster opens.
-    pub(super) fn connected(&mut self) {
+    pub(super) fn complete_connect_calls(&mut self) {
         for request in self.calls_that(|state| matches!(state, CallState::Connecting { .. })) {
             self.respond(request, Ok(()));
         }
@@ -305,12 +310,12 @@ impl Keeper {
 
     /// Fails all calls that are waiting for the first connection. Called when every server has
     /// rejected this client.
-    pub(super) fn rejected(&mut self, now: Now) {
+    pub(super) fn fail_waiting_calls(&mut self, now: Now) {
         let auth_error = self.streams.endpoints.auth_error();
         for request in self.calls_that(|state| !matches!(state, CallState::Pausing { .. })) {
             match &auth_error {
                 Some(error) => self.fail(request, error.clone()),
-                None => self.unavailable(now, request),
+                None => self.fail_as_unavailable(now, request),
             }
         }
     }
@@ -327,13 +332,13 @@ impl Keeper {
 
             self.abandon(previous_slot, request);
             if !waits {
-                self.not_acquired(request, LockContention::default(), Vec::new());
+                self.fail_as_not_acquired(request, LockContention::default(), Vec::new());
             }
         }
     }
 
     /// Whether this keeper has completed the given stage of a process exit.
-    pub(super) fn has_ended(&self, stage: EndStage) -> bool {
+    pub(super) fn has_completed(&self, stage: EndStage) -> bool {
         match stage {
             EndStage::Work => !self.calls.values().any(|call| match &call.state {
                 CallState::Holding { cell, .. } => !cell.hold().is(REPORTED),
@@ -353,7 +358,7 @@ impl Keeper {
         };
         for request in self.calls_that(must_fail) {
             // Dropping the call's reply channel tells the caller that the client is closed.
-            if let Some(CallState::Acquiring { slot, .. }) = self.finish(request) {
+            if let Some(CallState::Acquiring { slot, .. }) = self.remove_call(request) {
                 self.abandon(slot, request);
             }
         }
@@ -390,7 +395,7 @@ impl Keeper {
                 {
                     self.set_timer(request, since + self.connect_timeout, timer);
                 } else {
-                    self.unavailable(now, request);
+                    self.fail_as_unavailable(now, request);
                 }
             }
             (Timer::WaitEnd, CallState::Acquiring { slot, .. }) => {
@@ -434,16 +439,16 @@ impl Keeper {
             // to report.
             let unreachable =
                 if self.exit_stage.is_some() { Vec::new() } else { self.streams.report() };
-            self.not_acquired(request, LockContention::default(), unreachable);
+            self.fail_as_not_acquired(request, LockContention::default(), unreachable);
             self.abandon(slot, request);
         } else if let Some(error) = rate_limited {
             self.fail(request, error.into());
         } else {
-            self.unavailable(now, request);
+            self.fail_as_unavailable(now, request);
         }
     }
 
-    fn unavailable(&mut self, now: Now, request: AcquireId) {
+    fn fail_as_unavailable(&mut self, now: Now, request: AcquireId) {
         let Some(call) = self.calls.get(&request) else { return };
         let waited = now.at - call.started;
         let unavailable = Unavailable { waited, endpoints: self.streams.report() };
@@ -456,7 +461,12 @@ impl Keeper {
         let Some(call) = self.calls.get_mut(&request) else { return };
         match call.state {
             CallState::Releasing { ref mut reply, ref cell, .. } => {
-                self.reporter.apply(self.turn, cell, HoldEvent::Settled(LostReason::Released), "");
+                self.reporter.apply(
+                    self.recent_time,
+                    cell,
+                    HoldEvent::Settled(LostReason::Released),
+                    "",
+                );
                 if let Some(reply) = reply.take() {
                     let _ = reply.send(Err(error));
                 }
@@ -516,7 +526,7 @@ impl Keeper {
     }
 
     /// Handles the result of an attempt that was sent on the connection of `stream`.
-    pub(super) fn read_completed(
+    pub(super) fn on_read_completed(
         &mut self,
         now: Now,
         stream: Attachment,
@@ -541,7 +551,7 @@ impl Keeper {
         if let Some(stream) = &mut self.streams.current {
             stream.probe.heard(now.at);
         }
-        if let Some(CallState::Reading { reply, .. }) = self.finish(request) {
+        if let Some(CallState::Reading { reply, .. }) = self.remove_call(request) {
             let _ = reply.send(response);
         }
     }
@@ -575,7 +585,7 @@ impl Keeper {
             CallFailure::Again(failure) if is_behind && (was_behind || !has_sessions) => {
                 (Cause::ServerBehind, failure)
             }
-            CallFailure::Again(failure) if !has_sessions => return self.leave_stream(now, failure),
+            CallFailure::Again(failure) if !has_sessions => return self.fail_over(now, failure),
             CallFailure::Again(failure) if failure.is_transport_error() => {
                 (Cause::NoNewStreams, failure)
             }

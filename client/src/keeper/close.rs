@@ -70,7 +70,7 @@ impl Keeper {
             }
 
             // A done mark has its own deadline: it is retried for the rest of its lease.
-            let is_marking = !self.has_ended(EndStage::Work);
+            let is_marking = !self.has_completed(EndStage::Work);
             if in_use.is_empty()
                 && !is_marking
                 && let Some(closing) = &mut self.closing
@@ -82,7 +82,7 @@ impl Keeper {
         // A lock delay can outlast the process, so let those leases expire.
         for slot in self.sessions.awake() {
             if self.sessions.get(slot).is_some_and(ClientSession::only_waits_for_lock_delays) {
-                self.forget(slot);
+                self.remove_session(slot);
             }
         }
     }
@@ -99,8 +99,8 @@ impl Keeper {
                 // Work is running, or the hold's action is on the way to the keeper.
                 None => _ = in_use.insert(slot),
                 Some(HoldAction::Release) => {
-                    self.settle(cell, LostReason::Released, None);
-                    self.finish(request);
+                    self.report_end(cell, LostReason::Released, None);
+                    self.remove_call(request);
                     unused.push((slot, request));
                 }
                 Some(action) => self.end_hold(now, request, action, Duration::ZERO, None),
@@ -159,7 +159,7 @@ impl Drop for Keeper {
     fn drop(&mut self) {
         for request in self.calls_that(|_| true) {
             if let Some((_, cell)) = self.live_hold(request) {
-                self.reporter.apply(self.turn, cell, HoldEvent::Exit, "");
+                self.reporter.apply(self.recent_time, cell, HoldEvent::Exit, "");
             }
             self.respond(request, Err(Error::Closed));
         }

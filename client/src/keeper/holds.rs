@@ -30,7 +30,7 @@ impl Keeper {
         reply: Option<(ReplySender<()>, Instant)>,
     ) {
         let (reply, until) = reply.unzip();
-        let (slot, cell) = match self.finish(request) {
+        let (slot, cell) = match self.remove_call(request) {
             Some(CallState::Acquiring { slot, .. }) => return self.abandon(slot, request),
             Some(CallState::Holding { slot, cell }) => (slot, cell),
             // The call is a watch, or the lock was lost before the command arrived.
@@ -46,7 +46,7 @@ impl Keeper {
         // waits out a lock delay.
         let caller_waits = reply.is_some() && action != HoldAction::ReleaseAfterDelay;
         if !caller_waits || cell.hold().end != Some(LostReason::Released) {
-            self.settle(&cell, LostReason::Released, self.sessions.get(slot));
+            self.report_end(&cell, LostReason::Released, self.sessions.get(slot));
         }
 
         match action {
@@ -66,11 +66,11 @@ impl Keeper {
                 return self.session(slot).release_after_delay(now, request);
             }
             // Forgetting the session also keeps a close from freeing the lock.
-            HoldAction::LetExpire => return drop(self.forget(slot)),
+            HoldAction::LetExpire => return drop(self.remove_session(slot)),
         }
 
         let marks_done = action == HoldAction::MarkDone;
-        self.begin(now, request, CallState::Releasing { reply, cell, marks_done });
+        self.begin_call(now, request, CallState::Releasing { reply, cell, marks_done });
         if let Some(until) = until {
             self.set_timer(request, until, Timer::Limit);
         }
@@ -78,7 +78,7 @@ impl Keeper {
 
     /// Reports how a hold ended, unless that is already reported. A loss that the guard has noticed
     /// overrides `outcome`.
-    pub(super) fn settle(
+    pub(super) fn report_end(
         &self,
         cell: &GuardCell,
         outcome: LostReason,
@@ -87,7 +87,7 @@ impl Keeper {
         let is_expired =
             outcome == LostReason::Expired || cell.hold().end == Some(LostReason::Expired);
         let why = if is_expired { self.why_expired(session) } else { String::new() };
-        self.reporter.apply(self.turn, cell, HoldEvent::Settled(outcome), &why);
+        self.reporter.apply(self.recent_time, cell, HoldEvent::Settled(outcome), &why);
     }
 
     pub(super) fn report_release(
@@ -106,7 +106,7 @@ impl Keeper {
             Err(Error::Lost(reason)) => reason,
             _ => LostReason::Released,
         };
-        self.settle(cell, outcome, None);
+        self.report_end(cell, outcome, None);
     }
 
     /// Stops renewing the locks that have reached their maximum hold time.
@@ -146,7 +146,7 @@ impl Keeper {
     /// Reports the loss of a single lock whose session is still alive.
     pub(super) fn lose_lock(&mut self, request: AcquireId, reason: LostReason) {
         if let Some((_, cell)) = self.live_hold(request) {
-            self.settle(cell, reason, None);
+            self.report_end(cell, reason, None);
         }
         self.respond(request, Err(reason.into()));
     }

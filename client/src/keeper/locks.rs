@@ -39,11 +39,11 @@ impl Keeper {
 
         let wait = wanted.wait;
         let state = CallState::Acquiring { slot: Slot::NONE, wanted, position: None, reply };
-        self.begin(now, request, state);
+        self.begin_call(now, request, state);
 
         match wait {
             Some(Duration::ZERO) if is_exiting => {
-                self.not_acquired(request, LockContention::default(), Vec::new())
+                self.fail_as_not_acquired(request, LockContention::default(), Vec::new())
             }
             Some(Duration::ZERO) => {
                 self.set_timer(request, now.at + self.connect_timeout, Timer::Limit)
@@ -133,7 +133,7 @@ impl Keeper {
             let _ = reply.send(Err(LostReason::Expired.into()));
             return;
         };
-        self.begin_limited(now, request, CallState::Updating { slot, reply });
+        self.begin_call_with_timeout(now, request, CallState::Updating { slot, reply });
 
         match update {
             HoldUpdate::Annotate(metadata) => {
@@ -234,14 +234,14 @@ impl Keeper {
         for (request, effect) in effects.drain(..) {
             match effect {
                 Effect::Granted { token, attempts, unconfirmed } => {
-                    self.granted(now, slot, request, token, attempts, unconfirmed);
+                    self.on_granted(now, slot, request, token, attempts, unconfirmed);
                 }
-                Effect::Confirmed => self.confirmed(slot, request),
-                Effect::Queued { position } => self.queued(request, position),
+                Effect::Confirmed => self.on_confirmed(slot, request),
+                Effect::Queued { position } => self.on_queued(request, position),
                 Effect::NotAcquired(contention) => {
-                    self.not_acquired(request, contention, Vec::new())
+                    self.fail_as_not_acquired(request, contention, Vec::new())
                 }
-                Effect::OutcomeLost => self.over(request),
+                Effect::OutcomeLost => self.on_outcome_lost(request),
                 Effect::Failed(error) => self.respond(request, Err(error.into())),
                 Effect::Lost(reason) => self.lose_lock(request, reason),
                 Effect::Done => self.respond(request, Ok(())),
@@ -249,7 +249,7 @@ impl Keeper {
         }
     }
 
-    fn queued(&mut self, request: AcquireId, position: u32) {
+    fn on_queued(&mut self, request: AcquireId, position: u32) {
         if let Some(Call { started, state: CallState::Acquiring { position: known, .. }, .. }) =
             self.calls.get_mut(&request)
         {
@@ -262,8 +262,8 @@ impl Keeper {
     }
 
     /// Passes a grant to its caller, unless the session's lease has expired. In that case the
-    /// request stays pending, and `lose` later resubmits it in a new session.
-    fn granted(
+    /// request stays pending, and `lose_session` later resubmits it in a new session.
+    fn on_granted(
         &mut self,
         now: Now,
         slot: Slot,
@@ -303,7 +303,7 @@ impl Keeper {
 
     /// Fails an acquire that was not granted. If no server reported the timeout, `unreachable`
     /// lists each endpoint's failure.
-    pub(super) fn not_acquired(
+    pub(super) fn fail_as_not_acquired(
         &mut self,
         request: AcquireId,
         contention: LockContention,
@@ -311,7 +311,7 @@ impl Keeper {
     ) {
         let now = self.now();
         let started = self.calls.get(&request).map_or(now.at, |call| call.started);
-        let Some(CallState::Acquiring { wanted, position, reply, .. }) = self.finish(request)
+        let Some(CallState::Acquiring { wanted, position, reply, .. }) = self.remove_call(request)
         else {
             return;
         };
@@ -345,7 +345,7 @@ impl Keeper {
     /// Handles a request whose final response was lost: while the client was disconnected, either
     /// the wait timed out or the lock was granted and freed again. Resubmits the request if the
     /// caller has time left.
-    fn over(&mut self, request: AcquireId) {
+    fn on_outcome_lost(&mut self, request: AcquireId) {
         let now = self.now();
         let has_time_left = |call: &Call| match &call.state {
             CallState::Acquiring { wanted, .. } => {
@@ -357,14 +357,14 @@ impl Keeper {
         if self.calls.get(&request).is_some_and(has_time_left) {
             self.submit(now, request);
         } else {
-            self.not_acquired(request, LockContention::default(), Vec::new());
+            self.fail_as_not_acquired(request, LockContention::default(), Vec::new());
         }
     }
 
     /// Handles the confirmation of a grant to a waiter. The waiter may have died, so such a grant
     /// expires at a short deadline unless a renewal confirms it (see `tickets/expiry.rs`). This
     /// removes that deadline. If the guard has already seen the deadline pass, the lock stays lost.
-    fn confirmed(&mut self, slot: Slot, request: AcquireId) {
+    fn on_confirmed(&mut self, slot: Slot, request: AcquireId) {
         if let Some((_, cell)) = self.live_hold(request)
             && !cell.confirm()
         {
@@ -381,12 +381,12 @@ impl Keeper {
             && let Some(ticket) = self.session(slot).tickets.ticket(guard)
             && let Some((request, ends)) = self.session(slot).on_revoked(ticket)
         {
-            self.revoked(request, ends, why);
+            self.on_revoked(request, ends, why);
         }
     }
 
     /// Marks a held lock as revoked. The lock expires at `ends`, regardless of later renewals.
-    pub(super) fn revoked(&mut self, request: AcquireId, ends: BootTime, why: Revocation) {
+    pub(super) fn on_revoked(&mut self, request: AcquireId, ends: BootTime, why: Revocation) {
         if let Some((_, cell)) = self.live_hold(request)
             && cell.revocation().is_none()
         {
@@ -411,8 +411,8 @@ impl Keeper {
     /// Handles a lost session: marks its guards as lost and moves its waiting requests to a new
     /// session. If the cluster may still consider the session alive, the client also closes
     /// it there.
-    pub(super) fn lose(&mut self, slot: Slot, reason: LostReason) {
-        let Some(mut session) = self.forget(slot) else { return };
+    pub(super) fn lose_session(&mut self, slot: Slot, reason: LostReason) {
+        let Some(mut session) = self.remove_session(slot) else { return };
         if let Some(cell) = session.cell() {
             cell.end();
         }
@@ -428,7 +428,7 @@ impl Keeper {
                 }
                 Some(CallState::Holding { cell, .. }) => {
                     let loss = self.reporter.apply_unlogged(
-                        self.turn,
+                        self.recent_time,
                         cell,
                         HoldEvent::Settled(reason),
                         &why,
@@ -479,7 +479,7 @@ impl Keeper {
     /// Removes a session that the cluster has closed or declined to open, and completes its
     /// requests with `result`. None of the requests holds a lock.
     pub(super) fn end_session(&mut self, slot: Slot, result: Result<(), OpError>) {
-        let Some(session) = self.forget(slot) else { return };
+        let Some(session) = self.remove_session(slot) else { return };
         // Requests to mark a lock done must fail: closing the session freed their locks without
         // marking them.
         for request in session.tickets.finishing() {
@@ -490,7 +490,7 @@ impl Keeper {
         }
     }
 
-    pub(super) fn forget(&mut self, slot: Slot) -> Option<ClientSession> {
+    pub(super) fn remove_session(&mut self, slot: Slot) -> Option<ClientSession> {
         let session = self.sessions.remove(slot)?;
         self.shared.retain(|_, shared| *shared != slot);
         self.by_key.retain(|_, of_key| *of_key != slot);

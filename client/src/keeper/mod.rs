@@ -144,7 +144,7 @@ pub(crate) struct Keeper {
     clock: LeaseClock,
     /// A recent clock reading, used only to report how long a lock was held, and never to measure
     /// a lease.
-    turn: BootTime,
+    recent_time: BootTime,
     reporter: Reporter,
     streams: ServerStreams,
     sessions: Sessions,
@@ -211,7 +211,7 @@ impl Keeper {
             owner: config.owner.into(),
             connect_timeout: config.connect_timeout,
             waits_for_dns: config.waits_for_dns,
-            turn: BootTime::ZERO,
+            recent_time: BootTime::ZERO,
             clock: environment.clock,
             reporter,
             streams: ServerStreams::new(
@@ -279,7 +279,7 @@ impl Keeper {
             }
             self.stop_waiting_for_close();
             if let Some(stage) = self.exit_stage
-                && self.has_ended(stage)
+                && self.has_completed(stage)
             {
                 self.exit.report(stage);
             }
@@ -387,7 +387,7 @@ impl Keeper {
     /// Performs all work that is due. Runs after every event.
     fn tick(&mut self) {
         let now = self.now();
-        self.turn = now.boot;
+        self.recent_time = now.boot;
         self.sessions.wake_due(now);
 
         self.end_delays_if_due(now);
@@ -395,12 +395,12 @@ impl Keeper {
         self.end_overdue_holds(now);
         self.continue_closing(now);
         self.fire_timers(now);
-        self.leave_silent_stream(now);
+        self.fail_over_if_silent(now);
         self.resume_if_responses_missing(now);
         self.close_unused_sessions(now);
 
-        self.renew(now);
-        self.send(now);
+        self.renew_due_sessions(now);
+        self.queue_operations(now);
         self.send_reads(now);
 
         self.skip_probe_if_idle(now);
@@ -417,7 +417,7 @@ impl Keeper {
             self.reporter.failover(&endpoint, &reason);
         }
         self.log_outage(now);
-        self.sessions.rest(now);
+        self.sessions.put_to_sleep(now);
     }
 
     /// Expires the sessions, and the individual locks, whose local deadlines have passed. Needs
@@ -427,7 +427,7 @@ impl Keeper {
         for slot in self.sessions.awake() {
             let session = self.session(slot);
             if session.is_expired() {
-                self.lose(slot, LostReason::Expired);
+                self.lose_session(slot, LostReason::Expired);
             } else {
                 session.tickets.end_overdue(now.boot, &mut effects);
                 self.apply_effects(now, slot, &mut effects);
@@ -436,7 +436,7 @@ impl Keeper {
     }
 
     /// Fails over to the next endpoint if the response to a renewal, open or resume is overdue.
-    fn leave_silent_stream(&mut self, now: Now) {
+    fn fail_over_if_silent(&mut self, now: Now) {
         let is_overdue =
             |sessions: &Sessions| sessions.any_awake(|session| session.has_timed_out(now));
         if is_overdue(&self.sessions) {
@@ -444,7 +444,7 @@ impl Keeper {
         }
         if is_overdue(&self.sessions) {
             self.sessions.iter_mut().for_each(|session| session.note_timeout(now));
-            self.leave_stream(now, ServerFailure::new("timed out waiting for a response"));
+            self.fail_over(now, ServerFailure::new("timed out waiting for a response"));
         }
     }
 
@@ -476,7 +476,7 @@ impl Keeper {
         self.detach_all();
     }
 
-    fn leave_stream(&mut self, now: Now, failure: ServerFailure) {
+    fn fail_over(&mut self, now: Now, failure: ServerFailure) {
         self.streams.give_up(failure, self.need(now));
         self.pause_if_idle(now);
         self.detach_all();
@@ -484,7 +484,7 @@ impl Keeper {
     }
 
     /// Detaches all sessions and resets their response timeouts. If there is a current stream,
-    /// `send` reattaches them right away.
+    /// `queue_operations` reattaches them right away.
     fn detach_all(&mut self) {
         self.by_key.clear();
         self.sessions.iter_mut().for_each(ClientSession::detach);
@@ -500,14 +500,14 @@ impl Keeper {
 
             let session = self.session(slot);
             if session.is_closing() && session.has_no_server_session(now) {
-                self.forget(slot);
+                self.remove_session(slot);
             }
         }
     }
 
     /// Renews all sessions that are due, under one sequence number. Sessions that request no new
     /// TTL share an operation.
-    fn renew(&mut self, now: Now) {
+    fn renew_due_sessions(&mut self, now: Now) {
         if !self.sessions.any_awake(|session| session.wants_renewal(now)) {
             return;
         }
@@ -551,7 +551,7 @@ impl Keeper {
     }
 
     /// Queues the opens and resumes that are due, and the operations of attached sessions.
-    fn send(&mut self, now: Now) {
+    fn queue_operations(&mut self, now: Now) {
         let attachment = self.streams.current.as_ref().map(|stream| stream.id);
         let is_paused = self.paused_until.is_some();
         let awake = self.sessions.awake();
@@ -595,7 +595,7 @@ impl Keeper {
     // -------------------------------------------------------------------------------------- events
 
     fn on_keeper_event(&mut self, now: Now, event: KeeperEvent) {
-        self.turn = now.boot;
+        self.recent_time = now.boot;
 
         match event {
             KeeperEvent::LookedUp { name, found } => {
@@ -608,9 +608,9 @@ impl Keeper {
                     self.paused_until = None;
                     self.detach_all();
                     self.resend_reads();
-                    self.connected();
+                    self.complete_connect_calls();
                 } else if self.streams.is_rejected_everywhere() {
-                    self.rejected(now);
+                    self.fail_waiting_calls(now);
                 } else {
                     self.pause_if_idle(now);
                 }
@@ -623,7 +623,7 @@ impl Keeper {
 
                 let mut effects = Vec::new();
                 for event in events {
-                    self.on_event(now, stream, event, &mut effects);
+                    self.on_server_event(now, stream, event, &mut effects);
                 }
             }
             KeeperEvent::Received { stream, result: Err(failure) } => {
@@ -646,7 +646,7 @@ impl Keeper {
                 );
             }
             KeeperEvent::ReadResult { stream, request, result } => {
-                self.read_completed(now, stream, request, result)
+                self.on_read_completed(now, stream, request, result)
             }
         }
     }
@@ -656,7 +656,7 @@ impl Keeper {
     /// After a failover, most events from the previous stream are ignored, because the resume
     /// reports the current state. Lost sessions and renewals still count. So must revocations, or a
     /// renewal that follows one would extend the revoked lock.
-    fn on_event(
+    fn on_server_event(
         &mut self,
         now: Now,
         stream: Attachment,
@@ -671,13 +671,13 @@ impl Keeper {
                     let Some(&slot) = self.by_id.get(&session) else { continue };
                     let renewed = self.session(slot).on_renewed(now, number, effects);
                     self.apply_effects(now, slot, effects);
-                    self.unless_over(slot, renewed);
+                    self.lose_if_expired(slot, renewed);
                 }
             }
             ServerEvent::Revoked { session, ticket, why } => {
                 let Some(&slot) = self.by_id.get(&session) else { return };
                 if let Some((request, ends)) = self.session(slot).on_revoked(ticket) {
-                    self.revoked(request, ends, why);
+                    self.on_revoked(request, ends, why);
                 }
             }
             ServerEvent::Lost { session, key } => {
@@ -687,14 +687,14 @@ impl Keeper {
                 if self.session(slot).is_closing() {
                     self.end_session(slot, Ok(()));
                 } else {
-                    self.lose(slot, LostReason::SessionEnded);
+                    self.lose_session(slot, LostReason::SessionEnded);
                 }
             }
             // `Moved` means that the server's route to the leader has changed, so operations in
             // flight may have been lost.
             ServerEvent::Moved if self.streams.return_to(stream, now.at) => {
                 self.resume_all();
-                self.connected();
+                self.complete_connect_calls();
             }
             _ if self.streams.current.as_ref().is_none_or(|current| current.id != stream) => {}
 
@@ -703,7 +703,7 @@ impl Keeper {
                 self.by_id.insert(session, slot);
                 self.streams.served(now.at);
                 let opened = self.session(slot).on_opened(now, session, number);
-                self.unless_over(slot, opened);
+                self.lose_if_expired(slot, opened);
             }
             ServerEvent::Resumed { key, part, more } => {
                 let Some(&slot) = self.by_key.get(&key) else { return };
@@ -714,7 +714,7 @@ impl Keeper {
 
                 let resumed = self.session(slot).on_resumed(now, part, more, effects);
                 self.apply_effects(now, slot, effects);
-                self.unless_over(slot, resumed);
+                self.lose_if_expired(slot, resumed);
             }
             ServerEvent::Outcome { session, ticket, outcome } => {
                 let Some(&slot) = self.by_id.get(&session) else { return };
@@ -724,11 +724,11 @@ impl Keeper {
             ServerEvent::Superseded { key } => {
                 if self.by_key.contains_key(&key) {
                     let reason = "a newer stream took over the session";
-                    self.leave_stream(now, ServerFailure::new(reason));
+                    self.fail_over(now, ServerFailure::new(reason));
                 }
             }
             ServerEvent::Failed { key, session, error } => {
-                self.not_proposed(now, key, session, error)
+                self.on_rejected(now, key, session, error)
             }
             ServerEvent::Draining => {
                 self.streams.drain(self.need(now));
@@ -742,15 +742,15 @@ impl Keeper {
         }
     }
 
-    fn unless_over(&mut self, slot: Slot, result: Result<(), LeaseExpired>) {
+    fn lose_if_expired(&mut self, slot: Slot, result: Result<(), LeaseExpired>) {
         if result == Err(LeaseExpired) {
-            self.lose(slot, LostReason::Expired);
+            self.lose_session(slot, LostReason::Expired);
         }
     }
 
     /// Handles an open, resume or renewal that the cluster rejected because it is busy or at a
     /// limit. The stream still works.
-    fn not_proposed(&mut self, now: Now, key: Key, session: SessionId, error: OpError) {
+    fn on_rejected(&mut self, now: Now, key: Key, session: SessionId, error: OpError) {
         if let Some(slot) = self.by_key.remove(&key) {
             let is_new = self.session(slot).id().is_none();
             if is_new && !error.is_transient() && error.retry_after.is_none() {

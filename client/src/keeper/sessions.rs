@@ -95,7 +95,7 @@ impl Sessions {
 
     /// Sets the alarms of all awake sessions and puts them back to sleep. Called at the end of each
     /// loop iteration.
-    pub(super) fn rest(&mut self, now: Now) {
+    pub(super) fn put_to_sleep(&mut self, now: Now) {
         for slot in std::mem::take(&mut self.awake) {
             let (session, alarm) = self.all.get_mut(&slot).expect("awake sessions exist");
             let next = session.wakes_at(now);
@@ -143,19 +143,19 @@ mod tests {
         (1..=1_000).for_each(|slot| sessions.insert(Slot(slot), session()));
         sessions.wake_due(now(0));
         assert_eq!(sessions.awake().len(), 1_000);
-        sessions.rest(now(0));
+        sessions.put_to_sleep(now(0));
 
         // Session 7 becomes idle, which sets an alarm for its idle timeout.
         sessions.get_mut(Slot(7)).expect("the session exists").is_unused(now(100));
         sessions.wake_due(now(100));
         assert_eq!(sessions.awake(), [Slot(7)]);
-        sessions.rest(now(100));
+        sessions.put_to_sleep(now(100));
         assert_eq!(sessions.wakes_at(), Some(now(1_000).at), "the clock is checked");
         sessions.wake_due(now(999));
         assert_eq!(sessions.awake(), []);
         sessions.wake_due(now(1_000));
         assert_eq!(sessions.awake().len(), 1_000);
-        sessions.rest(now(1_000));
+        sessions.put_to_sleep(now(1_000));
         sessions.wake_due(now(1_500));
         assert_eq!(sessions.awake(), []);
         assert!(sessions.remove(Slot(7)).is_some() && sessions.get(Slot(7)).is_none());
