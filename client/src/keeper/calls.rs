@@ -437,8 +437,11 @@ impl Keeper {
         if is_queued {
             // An exiting process does not send acquires, so there are no endpoint failures
             // to report.
-            let unreachable =
-                if self.exit_stage.is_some() { Vec::new() } else { self.streams.report() };
+            let unreachable = if self.exit_stage.is_some() {
+                Vec::new()
+            } else {
+                self.streams.endpoint_failures()
+            };
             self.fail_as_not_acquired(request, LockContention::default(), unreachable);
             self.abandon(slot, request);
         } else if let Some(error) = rate_limited {
@@ -451,7 +454,7 @@ impl Keeper {
     fn fail_as_unavailable(&mut self, now: Now, request: AcquireId) {
         let Some(call) = self.calls.get(&request) else { return };
         let waited = now.at - call.started;
-        let unavailable = Unavailable { waited, endpoints: self.streams.report() };
+        let unavailable = Unavailable { waited, endpoints: self.streams.endpoint_failures() };
         self.fail(request, Error::Unavailable(Box::new(unavailable)));
     }
 
@@ -491,7 +494,7 @@ impl Keeper {
         let Some(stream) = &self.streams.current else { return };
         let Some(cluster) = &self.streams.endpoints.cluster else { return };
         let id = stream.id;
-        let share = self.streams.share();
+        let share = self.streams.timeout_share();
 
         let mut expects_response = false;
         for request in std::mem::take(&mut self.unsent_reads) {
@@ -510,7 +513,7 @@ impl Keeper {
         }
 
         if expects_response && let Some(probe) = self.streams.probe_of(id) {
-            probe.asked(now.at);
+            probe.on_request_sent(now.at);
         }
     }
 
@@ -546,10 +549,10 @@ impl Keeper {
             Err(_) => return,
         };
 
-        self.streams.served(now.at);
+        self.streams.on_stream_working(now.at);
         self.streams.replacement.on_read_succeeded();
         if let Some(stream) = &mut self.streams.current {
-            stream.probe.heard(now.at);
+            stream.probe.on_response(now.at);
         }
         if let Some(CallState::Reading { reply, .. }) = self.remove_call(request) {
             let _ = reply.send(response);

@@ -160,7 +160,8 @@ impl Keeper {
         let rejection = session.and_then(|session| session.rejection.as_ref());
         let rejection = rejection
             .map(|error| format!("the cluster rejected it: {} ({})", error.message, error.reason));
-        let servers = self.streams.report().into_iter().map(|failure| failure.to_string());
+        let servers =
+            self.streams.endpoint_failures().into_iter().map(|failure| failure.to_string());
         Vec::from_iter(rejection.into_iter().chain(servers)).join("; ")
     }
 }

@@ -205,7 +205,7 @@ impl Keeper {
                 let left =
                     holders().filter_map(|session| session.remaining(now)).min().map(HumanDuration);
                 let why: Vec<String> =
-                    self.streams.report().iter().map(ToString::to_string).collect();
+                    self.streams.endpoint_failures().iter().map(ToString::to_string).collect();
 
                 log!(
                     self.reporter.log,

@@ -23,11 +23,11 @@ impl Lookups {
         self.running.contains_key(name)
     }
 
-    pub(super) fn started(&mut self, name: String, task: AbortOnDropHandle<()>) {
+    pub(super) fn on_started(&mut self, name: String, task: AbortOnDropHandle<()>) {
         self.running.insert(name, task);
     }
 
-    pub(super) fn completed(&mut self, name: &str, now: Instant) {
+    pub(super) fn on_completed(&mut self, name: &str, now: Instant) {
         self.running.remove(name);
         if self.completed.insert(name.to_owned()) {
             self.first_completed_at = Some(now);

@@ -404,7 +404,7 @@ impl Keeper {
         self.send_reads(now);
 
         self.skip_probe_if_idle(now);
-        self.streams.probe(now.at, || self.calls.values().any(Call::is_pending));
+        self.streams.probe_if_due(now.at, || self.calls.values().any(Call::is_pending));
         if self.replacement_due_at().is_some_and(|at| at <= now.at) {
             self.streams.start_replacement(now.at);
         }
@@ -477,7 +477,7 @@ impl Keeper {
     }
 
     fn fail_over(&mut self, now: Now, failure: ServerFailure) {
-        self.streams.give_up(failure, self.need(now));
+        self.streams.retire_current(failure, self.need(now));
         self.pause_if_idle(now);
         self.detach_all();
         self.resend_reads();
@@ -599,12 +599,12 @@ impl Keeper {
 
         match event {
             KeeperEvent::LookedUp { name, found } => {
-                self.streams.looked_up(&name, found, self.need(now));
+                self.streams.on_looked_up(&name, found, self.need(now));
                 let endpoints = self.streams.endpoints.len() as u32;
                 self.sessions.iter_mut().for_each(|session| session.endpoints = endpoints);
             }
             KeeperEvent::Connected { attempt, result } => {
-                if self.streams.connected(attempt, result, self.need(now)) {
+                if self.streams.on_attempt_completed(attempt, result, self.need(now)) {
                     self.paused_until = None;
                     self.detach_all();
                     self.resend_reads();
@@ -618,7 +618,7 @@ impl Keeper {
             KeeperEvent::Received { stream, result: Ok(events) } => {
                 self.new_responses = events.len();
                 if let Some(probe) = self.streams.probe_of(stream) {
-                    probe.heard(now.at);
+                    probe.on_response(now.at);
                 }
 
                 let mut effects = Vec::new();
@@ -627,18 +627,20 @@ impl Keeper {
                 }
             }
             KeeperEvent::Received { stream, result: Err(failure) } => {
-                if self.streams.ended(stream, failure, self.need(now)) {
+                if self.streams.on_stream_closed(stream, failure, self.need(now)) {
                     self.pause_if_idle(now);
                     self.detach_all();
                     self.resend_reads();
                 }
             }
-            KeeperEvent::Probed { stream, health } => self.streams.probed(stream, health, now.at),
+            KeeperEvent::Probed { stream, health } => {
+                self.streams.on_probed(stream, health, now.at)
+            }
             KeeperEvent::StandbyReady { id, target, conn } => {
-                self.streams.standby.ready(id, target, conn)
+                self.streams.standby.on_ready(id, target, conn)
             }
             KeeperEvent::StandbyGone { id } => {
-                self.streams.standby.gone(
+                self.streams.standby.on_gone(
                     id,
                     now.at,
                     self.streams.spread,
@@ -701,7 +703,7 @@ impl Keeper {
             ServerEvent::Opened { key, session, number } => {
                 let Some(slot) = self.by_key.remove(&key) else { return };
                 self.by_id.insert(session, slot);
-                self.streams.served(now.at);
+                self.streams.on_stream_working(now.at);
                 let opened = self.session(slot).on_opened(now, session, number);
                 self.lose_if_expired(slot, opened);
             }
@@ -709,7 +711,7 @@ impl Keeper {
                 let Some(&slot) = self.by_key.get(&key) else { return };
                 if !more {
                     self.by_key.remove(&key);
-                    self.streams.served(now.at);
+                    self.streams.on_stream_working(now.at);
                 }
 
                 let resumed = self.session(slot).on_resumed(now, part, more, effects);
@@ -731,12 +733,12 @@ impl Keeper {
                 self.on_rejected(now, key, session, error)
             }
             ServerEvent::Draining => {
-                self.streams.drain(self.need(now));
+                self.streams.on_draining(self.need(now));
                 self.pause_if_idle(now);
             }
             ServerEvent::Moved => {
                 self.pause_if_idle(now);
-                self.streams.trust();
+                self.streams.mark_healthy();
                 self.resume_all();
             }
         }

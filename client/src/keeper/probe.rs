@@ -45,12 +45,12 @@ impl Probe {
     }
 
     /// Records that the client sent a request that should get a prompt response.
-    pub(super) fn asked(&mut self, now: Instant) {
+    pub(super) fn on_request_sent(&mut self, now: Instant) {
         self.asked_at.get_or_insert(now);
     }
 
     /// Records that the server responded, either on the stream or to a read.
-    pub(super) fn heard(&mut self, now: Instant) {
+    pub(super) fn on_response(&mut self, now: Instant) {
         if !self.is_suspect {
             *self = Probe::new(now);
         }
@@ -80,7 +80,7 @@ impl Probe {
 
     /// Returns the step that is due, if any. `is_waiting` reports whether any caller is waiting for
     /// the server. That check may be slow, so it runs at most once per second.
-    pub(super) fn due(
+    pub(super) fn next_step(
         &mut self,
         now: Instant,
         is_waiting: impl FnOnce() -> bool,
@@ -96,13 +96,13 @@ impl Probe {
         (self.is_suspect || self.asked_at.is_some() || is_waiting()).then_some(ProbeStep::Send)
     }
 
-    pub(super) fn sent(&mut self, now: Instant, task: AbortOnDropHandle<()>) {
+    pub(super) fn on_probe_sent(&mut self, now: Instant, task: AbortOnDropHandle<()>) {
         self.running = Some((now, task));
     }
 
     /// Records that the health check has completed. Returns `false` if its result is no
     /// longer needed.
-    pub(super) fn completed(&mut self, now: Instant) -> bool {
+    pub(super) fn on_probe_completed(&mut self, now: Instant) -> bool {
         self.quiet_since = now;
         if self.asked_at.is_some() {
             self.asked_at = Some(now);

@@ -118,7 +118,7 @@ impl Keeper {
             && self.slack(now) > PROBE_DELAY
             && let Some(stream) = &mut self.streams.current
         {
-            stream.probe.heard(now.at);
+            stream.probe.on_response(now.at);
         }
     }
 }

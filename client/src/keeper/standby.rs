@@ -85,13 +85,13 @@ impl Standby {
         self.attempt = Some(StandbyAttempt { id, open: None, _task: AbortOnDropHandle::new(task) });
     }
 
-    pub(super) fn ready(&mut self, id: u64, target: ConnectTarget, conn: Conn) {
+    pub(super) fn on_ready(&mut self, id: u64, target: ConnectTarget, conn: Conn) {
         if let Some(attempt) = self.attempt.as_mut().filter(|attempt| attempt.id == id) {
             attempt.open = Some((target.address, conn));
         }
     }
 
-    pub(super) fn gone(&mut self, id: u64, now: Instant, spread: Duration, random: &mut Random) {
+    pub(super) fn on_gone(&mut self, id: u64, now: Instant, spread: Duration, random: &mut Random) {
         if self.attempt.take_if(|attempt| attempt.id == id).is_some() {
             self.postpone(now, spread, random);
             self.next_at = self.next_at.max(Some(now + random.around(PAUSE, 0.5)));

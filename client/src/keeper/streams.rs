@@ -8,7 +8,7 @@
 //!
 //! The client starts with one endpoint. If no stream is open after [`HEAD_START`], it tries the
 //! next endpoint in parallel, so a black-holed address or a frozen server adds at most that delay.
-//! An attempt that outlasts its *patience* (at most a second, normally) is *overdue*. It counts as
+//! An attempt that outlasts its allotted time (at most a second, normally) is *overdue*. It counts as
 //! failed but keeps running, so a slow handshake can still complete.
 //!
 //! A server that fails a health check is *suspect* (`probe.rs`). The client then tries all
@@ -90,19 +90,19 @@ pub(super) struct OpenStream {
     pub endpoint: Arc<str>,
     outbound: mpsc::Sender<v1::SessionRequest>,
     pub since: Instant,
-    draining: bool,
+    is_draining: bool,
     pub probe: Probe,
     /// The leader's endpoint, if this is the client's first stream and its server is a follower.
     /// The leader is tried once.
     leader_to_try: Option<ConnectTarget>,
     /// Whether the server has opened or resumed a session on this stream, or responded to a read.
-    served: bool,
+    has_served: bool,
     _reader: AbortOnDropHandle<()>,
 }
 
 impl OpenStream {
     fn is_steady(&self, now: Instant) -> bool {
-        self.served && now >= self.since + STEADY
+        self.has_served && now >= self.since + STEADY
     }
 }
 
@@ -114,15 +114,15 @@ struct ConnectAttempt {
     is_optional: bool,
     started: Instant,
     /// How long after `started` the attempt becomes overdue, or `None` once it is overdue.
-    patience: Option<Duration>,
-    /// The original `patience`, if it was extended because the client is idle (see `spread.rs`).
-    usual_patience: Option<Duration>,
+    overdue_after: Option<Duration>,
+    /// The original `overdue_after`, if it was extended because the client is idle (see `spread.rs`).
+    before_extension: Option<Duration>,
     _task: AbortOnDropHandle<()>,
 }
 
 impl ConnectAttempt {
     fn overdue_at(&self) -> Option<Instant> {
-        Some(self.started + self.patience?)
+        Some(self.started + self.overdue_after?)
     }
 }
 
@@ -207,7 +207,7 @@ impl ServerStreams {
     }
 
     /// The endpoint not to dial: the one in use, unless a new connection to it could help.
-    fn avoided(&self) -> Option<Arc<str>> {
+    fn endpoint_to_avoid(&self) -> Option<Arc<str>> {
         let stream = self.current.as_ref()?;
         let may_help = match self.replacement.dialing_for() {
             Some(Cause::NoNewStreams) => true,
@@ -227,12 +227,12 @@ impl ServerStreams {
     }
 
     /// One endpoint's share of the connect timeout, which leaves time to try the other endpoints.
-    pub(super) fn share(&self) -> Duration {
+    pub(super) fn timeout_share(&self) -> Duration {
         self.connect_timeout / (self.endpoints.len() as u32).min(SHARES_MAX)
     }
 
     /// Returns the reason why each endpoint has not responded.
-    pub(super) fn report(&self) -> Vec<EndpointFailure> {
+    pub(super) fn endpoint_failures(&self) -> Vec<EndpointFailure> {
         self.endpoints.report(self.endpoint_in_use())
     }
 
@@ -295,36 +295,37 @@ impl ServerStreams {
         // While an idle client is giving an attempt extra time, it starts no other attempt, even if
         // the old stream closes.
         let is_extended = |attempt: &ConnectAttempt| {
-            attempt.patience.is_some() && attempt.usual_patience.is_some()
+            attempt.overdue_after.is_some() && attempt.before_extension.is_some()
         };
         if self.attempts.iter().any(is_extended) {
             return false;
         }
 
         let needs_lookup = self.endpoints.is_empty() && self.lookups.is_idle();
-        self.endpoints.has_idle(self.avoided().as_deref()) || needs_lookup
+        self.endpoints.has_idle(self.endpoint_to_avoid().as_deref()) || needs_lookup
     }
 
     /// Whether the client is looking for a stream to replace `stream`, which is still open.
     fn should_leave(&self, stream: &OpenStream) -> bool {
         let can_try_leader = stream.leader_to_try.is_some();
-        let is_asked_to_move = stream.draining && self.endpoints.has_other(&stream.target.address);
+        let is_asked_to_move =
+            stream.is_draining && self.endpoints.has_other(&stream.target.address);
         let is_being_replaced = self.replacement.dialing_for().is_some();
         can_try_leader || is_asked_to_move || is_being_replaced || stream.probe.is_suspect()
     }
 
     fn wants_standby(&self, need: Need) -> bool {
-        let is_served = self.current.as_ref().is_some_and(|stream| stream.served);
+        let is_served = self.current.as_ref().is_some_and(|stream| stream.has_served);
         need.sessions && self.endpoints.len() > 1 && is_served
     }
 
     fn start_attempt(&mut self, need: Need) {
         let leader_to_try = self.current.as_mut().and_then(|stream| stream.leader_to_try.take());
         let is_optional = leader_to_try.is_some();
-        let avoid = self.avoided();
+        let avoid = self.endpoint_to_avoid();
         let chosen = leader_to_try
             .or_else(|| self.endpoints.choose(avoid.as_deref(), self.standby.address()));
-        self.look_names_up();
+        self.look_up_names();
         let Some(target) = chosen else { return };
 
         let conn = self.standby.take(&target);
@@ -334,10 +335,10 @@ impl ServerStreams {
         self.standby.postpone(need.now, self.spread, &mut self.random);
 
         let slack = need.slack.min(if conn.is_some() { STANDBY_SLACK_MAX } else { DIAL_LIMIT });
-        let usual_patience = (slack > HEAD_START).then(|| self.patience(need));
-        let patience = self.patience(need).max(slack);
+        let before_extension = (slack > HEAD_START).then(|| self.overdue_after(need));
+        let overdue_after = self.overdue_after(need).max(slack);
         let limit = self.connect_timeout.max(DIAL_LIMIT).max(slack);
-        self.next_try = Some(need.now + patience.min(HEAD_START.max(slack)));
+        self.next_try = Some(need.now + overdue_after.min(HEAD_START.max(slack)));
 
         self.endpoints.set_dialing(&target, true);
         let id = self.next_id();
@@ -362,22 +363,22 @@ impl ServerStreams {
             target,
             is_optional,
             started: need.now,
-            patience: Some(patience),
-            usual_patience,
+            overdue_after: Some(overdue_after),
+            before_extension,
             _task: task,
         });
     }
 
     pub(super) fn has_extended_attempt(&self) -> bool {
-        self.attempts.iter().any(|attempt| attempt.usual_patience.is_some())
+        self.attempts.iter().any(|attempt| attempt.before_extension.is_some())
     }
 
     /// Cancels the extra time that the connection attempts were given while the client was idle.
     pub(super) fn cancel_extensions(&mut self, now: Instant) {
         for attempt in &mut self.attempts {
-            if let Some(usual) = attempt.usual_patience.take() {
-                if attempt.patience.is_some() {
-                    attempt.patience = Some(usual);
+            if let Some(usual) = attempt.before_extension.take() {
+                if attempt.overdue_after.is_some() {
+                    attempt.overdue_after = Some(usual);
                 }
                 let usual_next_try = now.max(attempt.started + HEAD_START);
                 self.next_try = self.next_try.min(Some(usual_next_try));
@@ -393,12 +394,12 @@ impl ServerStreams {
         while let Some(index) = self.attempts.iter().position(is_due) {
             let mut attempt = self.attempts.remove(index);
             self.endpoints.set_dialing(&attempt.target, false);
-            let failure = ServerFailure::silence(attempt.patience.take().unwrap_or_default());
+            let failure = ServerFailure::silence(attempt.overdue_after.take().unwrap_or_default());
             if attempt.is_optional && self.current.is_some() {
                 continue;
             }
 
-            self.attempt_failed(&attempt.target, &failure, need);
+            self.on_attempt_failed(&attempt.target, &failure, need);
             if !self.attempts.iter().any(|older| older.target == attempt.target) {
                 self.attempts.push(attempt);
             }
@@ -408,13 +409,13 @@ impl ServerStreams {
     fn abort_attempts(&mut self) {
         for attempt in self.attempts.drain(..) {
             self.endpoints.set_dialing(&attempt.target, false);
-            self.endpoints.not_tried(&attempt.target);
+            self.endpoints.mark_untried(&attempt.target);
         }
         self.next_try = None;
     }
 
     /// Resolves all DNS names at the start of a round.
-    fn look_names_up(&mut self) {
+    fn look_up_names(&mut self) {
         let Some(resolve) = self.resolve.clone() else { return };
         for name in self.endpoints.take_due_names() {
             if self.lookups.is_running(&name) {
@@ -430,19 +431,19 @@ impl ServerStreams {
                 };
                 KeeperEvent::LookedUp { name: looked_up, found }
             });
-            self.lookups.started(name, task);
+            self.lookups.on_started(name, task);
         }
     }
 
     /// Handles the result of a DNS lookup. New addresses are tried immediately, unless an attempt
     /// is in progress.
-    pub(super) fn looked_up(
+    pub(super) fn on_looked_up(
         &mut self,
         name: &str,
         found: Result<Vec<String>, ServerFailure>,
         need: Need,
     ) {
-        self.lookups.completed(name, need.now);
+        self.lookups.on_completed(name, need.now);
         let found = found.map(|mut addresses| {
             // Clients should not all start with the same address.
             let first = self.random.below(addresses.len().max(1));
@@ -450,32 +451,32 @@ impl ServerStreams {
             addresses
         });
 
-        if self.endpoints.looked_up(name, found) {
+        if self.endpoints.on_looked_up(name, found) {
             if self.attempts.is_empty() {
                 self.next_try = None;
             }
         } else if self.endpoints.is_empty() && self.lookups.is_idle() {
-            self.next_try = Some(need.now + self.pause(None, need));
+            self.next_try = Some(need.now + self.next_backoff(None, need));
         }
     }
 
     /// How long an attempt may run before it is overdue. Leaves time to try every endpoint before
     /// the lease or the connect timeout expires.
-    fn patience(&self, need: Need) -> Duration {
+    fn overdue_after(&self, need: Need) -> Duration {
         let limit = match need.held {
             // Divide the lease into one share per untried endpoint, one for this attempt, and one
             // in reserve.
             Some((remaining, attach_limit)) => {
                 attach_limit.min(remaining / (self.endpoints.untried() as u32 + 2))
             }
-            None => self.share(),
+            None => self.timeout_share(),
         };
         limit.min(self.connect_timeout).min(REDIAL_DELAY).max(ATTEMPT_MIN)
     }
 
     /// Handles the result of a connection attempt. Returns whether it opened a stream to the
     /// client's cluster.
-    pub(super) fn connected(
+    pub(super) fn on_attempt_completed(
         &mut self,
         attempt: u64,
         result: Result<Box<AcceptedStream>, ServerFailure>,
@@ -484,8 +485,8 @@ impl ServerStreams {
         let Some(index) = self.attempts.iter().position(|known| known.id == attempt) else {
             return false;
         };
-        let ConnectAttempt { target, is_optional, patience, .. } = self.attempts.remove(index);
-        if patience.is_some() {
+        let ConnectAttempt { target, is_optional, overdue_after, .. } = self.attempts.remove(index);
+        if overdue_after.is_some() {
             self.endpoints.set_dialing(&target, false);
         }
 
@@ -500,7 +501,7 @@ impl ServerStreams {
                 let reason = &failure.reason;
                 log!(self.log, DEBUG, [endpoint, reason], endpoint, reason, "endpoint failed");
                 if !is_optional || self.current.is_none() {
-                    self.attempt_failed(&target, &failure, need);
+                    self.on_attempt_failed(&target, &failure, need);
                 }
                 false
             }
@@ -513,7 +514,7 @@ impl ServerStreams {
         accepted: Box<AcceptedStream>,
         need: Need,
     ) -> Result<Box<AcceptedStream>, ServerFailure> {
-        match self.endpoints.reached(target, accepted.cluster.as_deref(), need.lease.is_none()) {
+        match self.endpoints.on_reached(target, accepted.cluster.as_deref(), need.lease.is_none()) {
             Reached::Ours => Ok(accepted),
             Reached::Changed { before } => {
                 let now = &accepted.cluster;
@@ -544,16 +545,17 @@ impl ServerStreams {
         if self.current.is_none() {
             self.silent_since.get_or_insert(need.now);
         }
-        let avoid = self.avoided();
-        let round_is_over = self.endpoints.failed(failed, failure, avoid.as_deref());
-        self.next_try = round_is_over.then(|| need.now + self.pause(failure.retry_after, need));
+        let avoid = self.endpoint_to_avoid();
+        let round_is_over = self.endpoints.on_failed(failed, failure, avoid.as_deref());
+        self.next_try =
+            round_is_over.then(|| need.now + self.next_backoff(failure.retry_after, need));
         self.backoff_ends = self.next_try;
     }
 
     /// Like `try_next`, but keeps a running backoff that covers the delay that the server asks for.
     /// A round does not wait for its slow attempts, so each of them would otherwise restart and
     /// lengthen the backoff.
-    fn attempt_failed(&mut self, failed: &ConnectTarget, failure: &ServerFailure, need: Need) {
+    fn on_attempt_failed(&mut self, failed: &ConnectTarget, failure: &ServerFailure, need: Need) {
         let backoff_remaining = match self.backoff_ends {
             Some(ends) if self.next_try == Some(ends) => ends.saturating_duration_since(need.now),
             _ => Duration::ZERO,
@@ -562,7 +564,8 @@ impl ServerStreams {
             return self.try_next(failed, failure, need);
         }
 
-        let round_is_over = self.endpoints.failed(failed, failure, self.avoided().as_deref());
+        let round_is_over =
+            self.endpoints.on_failed(failed, failure, self.endpoint_to_avoid().as_deref());
         if !round_is_over {
             self.next_try = None;
         }
@@ -571,7 +574,7 @@ impl ServerStreams {
     /// Returns the backoff between rounds. It is short if a lock is held and there is no stream,
     /// because the lease is running out. The exception is a client that every server rejects: each
     /// retry costs a TLS handshake and is unlikely to succeed.
-    fn pause(&mut self, asked: Option<Duration>, need: Need) -> Duration {
+    fn next_backoff(&mut self, asked: Option<Duration>, need: Need) -> Duration {
         match need.held {
             Some(_) if self.current.is_none() && !self.endpoints.is_rejected_by_all() => {
                 self.retry.pause_held(&mut self.random)
@@ -606,10 +609,10 @@ impl ServerStreams {
             endpoint: target.address.as_str().into(),
             outbound,
             since: now,
-            draining: false,
+            is_draining: false,
             probe: Probe::new(now),
             leader_to_try: leader.and_then(|leader| self.endpoints.known(&leader, &target)),
-            served: false,
+            has_served: false,
             target,
             _reader: AbortOnDropHandle::new(reader),
         };
@@ -617,7 +620,7 @@ impl ServerStreams {
         self.send_queue.clear();
         let replaced_because = self.replacement.finish();
         if let Some(old) = self.current.replace(stream) {
-            if old.draining {
+            if old.is_draining {
                 self.note_failover(&old, "the server is draining");
             } else if old.probe.is_suspect() {
                 self.note_failover(&old, "health check failed");
@@ -636,11 +639,11 @@ impl ServerStreams {
     /// Records that the current stream works. Starts a new round, so that the other endpoints are
     /// tried immediately if the stream fails. This happens at most once per [`STEADY`], or else
     /// short-lived streams would keep restarting the round, and the client would never back off.
-    pub(super) fn served(&mut self, now: Instant) {
-        if let Some(stream) = self.current.as_mut().filter(|stream| !stream.served) {
-            stream.served = true;
+    pub(super) fn on_stream_working(&mut self, now: Instant) {
+        if let Some(stream) = self.current.as_mut().filter(|stream| !stream.has_served) {
+            stream.has_served = true;
             self.silent_since = None;
-            self.endpoints.serves(&stream.target);
+            self.endpoints.on_stream_working(&stream.target);
             self.standby.postpone(now, self.spread, &mut self.random);
             if self.round_since.is_none_or(|since| now >= since + STEADY) {
                 self.begin_round(now);
@@ -651,12 +654,14 @@ impl ServerStreams {
     /// Handles a draining server's request to move to another server. A recently opened stream
     /// counts as a failed attempt, so that the client backs off instead of cycling through servers
     /// that are all draining.
-    pub(super) fn drain(&mut self, need: Need) {
-        let Some(stream) = self.current.as_mut().filter(|stream| !stream.draining) else { return };
-        stream.draining = true;
+    pub(super) fn on_draining(&mut self, need: Need) {
+        let Some(stream) = self.current.as_mut().filter(|stream| !stream.is_draining) else {
+            return;
+        };
+        stream.is_draining = true;
         // Schedule a health check. If there is no other endpoint, only a failed check makes the
         // client redial this endpoint.
-        stream.probe.asked(need.now);
+        stream.probe.on_request_sent(need.now);
 
         if stream.is_steady(need.now) {
             self.restart_search(need.now);
@@ -673,9 +678,9 @@ impl ServerStreams {
 
     /// Sends a health check if one is due. `is_waiting` reports whether any caller is waiting for
     /// the server.
-    pub(super) fn probe(&mut self, now: Instant, is_waiting: impl FnOnce() -> bool) {
+    pub(super) fn probe_if_due(&mut self, now: Instant, is_waiting: impl FnOnce() -> bool) {
         let Some(stream) = &mut self.current else { return };
-        match stream.probe.due(now, is_waiting) {
+        match stream.probe.next_step(now, is_waiting) {
             Some(ProbeStep::Send) => {
                 let id = stream.id;
                 let check = transport::check_health(stream.conn.channel.clone());
@@ -683,26 +688,26 @@ impl ServerStreams {
                     let health = timeout(DIAL_LIMIT, check).await.unwrap_or(Health::NotServing);
                     KeeperEvent::Probed { stream: id, health }
                 });
-                self.probe_of(id).expect("the stream is current").sent(now, task);
+                self.probe_of(id).expect("the stream is current").on_probe_sent(now, task);
             }
-            Some(ProbeStep::Suspect) => self.suspect(now),
+            Some(ProbeStep::Suspect) => self.mark_suspect(now),
             None => {}
         }
     }
 
     /// Handles the result of a health check.
-    pub(super) fn probed(&mut self, id: Attachment, health: Health, now: Instant) {
-        if !self.probe_of(id).is_some_and(|probe| probe.completed(now)) {
+    pub(super) fn on_probed(&mut self, id: Attachment, health: Health, now: Instant) {
+        if !self.probe_of(id).is_some_and(|probe| probe.on_probe_completed(now)) {
             return;
         }
 
-        let is_draining = self.current.as_ref().is_some_and(|stream| stream.draining);
+        let is_draining = self.current.as_ref().is_some_and(|stream| stream.is_draining);
         match health {
-            Health::Serving => self.trust(),
+            Health::Serving => self.mark_healthy(),
             Health::Unknown(failure) if !is_draining => {
                 self.request_replacement(Cause::NoNewStreams, failure, now);
             }
-            Health::NotServing | Health::Unknown(_) => self.suspect(now),
+            Health::NotServing | Health::Unknown(_) => self.mark_suspect(now),
         }
     }
 
@@ -726,18 +731,19 @@ impl ServerStreams {
         let endpoint = &stream.target.address;
         let reason = &failure.reason;
         log!(self.log, DEBUG, [endpoint, reason], endpoint, reason, "replacing the connection");
-        self.endpoints.lost(&stream.target, failure);
+        self.endpoints.on_stream_lost(&stream.target, failure);
         self.restart_search(now);
     }
 
     /// Marks the current server as suspect and starts looking for another server, while keeping the
     /// current stream.
-    fn suspect(&mut self, now: Instant) {
+    fn mark_suspect(&mut self, now: Instant) {
         let Some(stream) = &mut self.current else { return };
         if stream.probe.set_suspect(true) {
             let endpoint = &stream.target.address;
             log!(self.log, DEBUG, [endpoint], endpoint, "health check failed");
-            self.endpoints.lost(&stream.target, &ServerFailure::new("health check failed"));
+            self.endpoints
+                .on_stream_lost(&stream.target, &ServerFailure::new("health check failed"));
             self.restart_search(now);
         }
     }
@@ -750,10 +756,10 @@ impl ServerStreams {
     }
 
     /// Marks the current server as healthy and stops looking for another server.
-    pub(super) fn trust(&mut self) {
+    pub(super) fn mark_healthy(&mut self) {
         let Some(stream) = &mut self.current else { return };
         if stream.probe.set_suspect(false) {
-            self.endpoints.serves(&stream.target);
+            self.endpoints.on_stream_working(&stream.target);
             self.abort_attempts();
         }
     }
@@ -770,7 +776,7 @@ impl ServerStreams {
 
         let probe = Probe::new(now);
         self.current =
-            Some(OpenStream { since: now, draining: false, served: false, probe, ..stream });
+            Some(OpenStream { since: now, is_draining: false, has_served: false, probe, ..stream });
         self.replacement.finish();
         self.abort_attempts();
         true
@@ -783,19 +789,24 @@ impl ServerStreams {
 
     /// Retires the current stream because it is unresponsive. The client keeps reading from it
     /// until another stream replaces it.
-    pub(super) fn give_up(&mut self, failure: ServerFailure, need: Need) {
+    pub(super) fn retire_current(&mut self, failure: ServerFailure, need: Need) {
         if let Some(stream) = self.current.take() {
-            self.left(&stream, &failure, need);
+            self.on_stream_lost(&stream, &failure, need);
             self.retired = Some(stream);
         }
     }
 
     /// Handles a closed stream. Returns whether it was the current stream.
-    pub(super) fn ended(&mut self, id: Attachment, failure: ServerFailure, need: Need) -> bool {
+    pub(super) fn on_stream_closed(
+        &mut self,
+        id: Attachment,
+        failure: ServerFailure,
+        need: Need,
+    ) -> bool {
         self.retired.take_if(|stream| stream.id == id);
         let ended = self.current.take_if(|stream| stream.id == id);
         if let Some(stream) = &ended {
-            self.left(stream, &failure, need);
+            self.on_stream_lost(stream, &failure, need);
         }
         ended.is_some()
     }
@@ -803,12 +814,12 @@ impl ServerStreams {
     /// Records a failover event, unless the stream never worked and was therefore only a
     /// failed attempt.
     fn note_failover(&mut self, stream: &OpenStream, reason: &str) {
-        if stream.served {
+        if stream.has_served {
             self.failovers.push((stream.target.name.clone(), reason.to_owned()));
         }
     }
 
-    fn left(&mut self, stream: &OpenStream, failure: &ServerFailure, need: Need) {
+    fn on_stream_lost(&mut self, stream: &OpenStream, failure: &ServerFailure, need: Need) {
         self.note_failover(stream, &failure.reason);
         self.silent_since.get_or_insert(need.now);
         let endpoint = &stream.target.address;
@@ -819,10 +830,10 @@ impl ServerStreams {
         if stream.is_steady(need.now) {
             self.begin_round(need.now);
             self.retry.reset();
-            self.endpoints.lost(&stream.target, failure);
+            self.endpoints.on_stream_lost(&stream.target, failure);
             // A holder tries the next endpoint immediately. Other clients back off, so that they do
             // not all reconnect together.
-            self.next_try = need.held.is_none().then(|| need.now + self.pause(None, need));
+            self.next_try = need.held.is_none().then(|| need.now + self.next_backoff(None, need));
         } else {
             // The stream worked only briefly or not at all, so treat it as a failed attempt.
             self.try_next(&stream.target, failure, need);
@@ -841,7 +852,7 @@ impl ServerStreams {
     pub(super) fn flush(&mut self, now: Instant) {
         let Some(stream) = &mut self.current else { return };
         if !self.send_queue.is_empty() {
-            stream.probe.asked(now);
+            stream.probe.on_request_sent(now);
         }
 
         while !self.send_queue.is_empty()

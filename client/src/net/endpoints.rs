@@ -169,7 +169,7 @@ impl EndpointRotation {
 
     /// Stores the result of a lookup, and removes addresses that the name no longer has. Returns
     /// whether any address is new.
-    pub(crate) fn looked_up(
+    pub(crate) fn on_looked_up(
         &mut self,
         name: &str,
         found: Result<Vec<String>, ServerFailure>,
@@ -234,7 +234,7 @@ impl EndpointRotation {
 
     /// Marks the endpoint as untried. Called when its attempt is aborted because another endpoint
     /// connected first.
-    pub(crate) fn not_tried(&mut self, target: &ConnectTarget) {
+    pub(crate) fn mark_untried(&mut self, target: &ConnectTarget) {
         if let Some(known) = self.at(target) {
             known.tried = false;
         }
@@ -251,7 +251,7 @@ impl EndpointRotation {
 
     /// Records a failed attempt. Returns whether all endpoints except `avoid` have been tried, so
     /// the client must back off.
-    pub(crate) fn failed(
+    pub(crate) fn on_failed(
         &mut self,
         target: &ConnectTarget,
         failure: &ServerFailure,
@@ -287,7 +287,7 @@ impl EndpointRotation {
 
     /// Checks the cluster ID that an endpoint reported. `is_free` means that the client has no live
     /// session, and can therefore switch clusters without losing a lock.
-    pub(crate) fn reached(
+    pub(crate) fn on_reached(
         &mut self,
         target: &ConnectTarget,
         cluster: Option<&str>,
@@ -344,7 +344,7 @@ impl EndpointRotation {
     }
 
     /// Clears the last failure of an endpoint that works.
-    pub(crate) fn serves(&mut self, target: &ConnectTarget) {
+    pub(crate) fn on_stream_working(&mut self, target: &ConnectTarget) {
         if let Some(known) = self.at(target) {
             known.failure = None;
         }
@@ -357,7 +357,7 @@ impl EndpointRotation {
     }
 
     /// Records that the endpoint in use has failed, so that the other endpoints are tried first.
-    pub(crate) fn lost(&mut self, target: &ConnectTarget, failure: &ServerFailure) {
+    pub(crate) fn on_stream_lost(&mut self, target: &ConnectTarget, failure: &ServerFailure) {
         if let Some(index) =
             self.known.iter().position(|known| known.target.address == target.address)
         {
@@ -447,7 +447,7 @@ mod tests {
     fn fail(endpoints: &mut EndpointRotation, address: &str, leader: Option<&str>) -> bool {
         let failure =
             ServerFailure { leader: leader.map(str::to_owned), ..ServerFailure::new("down") };
-        endpoints.failed(&ConnectTarget::named(address), &failure, None)
+        endpoints.on_failed(&ConnectTarget::named(address), &failure, None)
     }
 
     #[test]
@@ -468,7 +468,7 @@ mod tests {
         let b = ConnectTarget::named("b");
         fail(&mut e, "a", None);
         e.begin_round();
-        e.lost(&b, &ServerFailure::new("gone"));
+        e.on_stream_lost(&b, &ServerFailure::new("gone"));
         let order: Vec<String> = ["c", "a", "b"]
             .map(|want| {
                 let address = next(&mut e);
@@ -490,13 +490,13 @@ mod tests {
     #[test]
     fn a_round_completes_without_trying_the_avoided_endpoint() {
         let mut e = endpoints(&["a", "b", "c"]);
-        e.reached(&ConnectTarget::named("a"), Some("C1"), false);
+        e.on_reached(&ConnectTarget::named("a"), Some("C1"), false);
         let mut ask = || {
             let target = e.choose(Some("a"), None).unwrap();
             // Both endpoints report the avoided endpoint as the leader. That hint is ignored.
             let failure =
                 ServerFailure { leader: Some("a".into()), ..ServerFailure::new("not the leader") };
-            let is_over = e.failed(&target, &failure, Some("a"));
+            let is_over = e.on_failed(&target, &failure, Some("a"));
             (target.address, is_over)
         };
         for _ in 0..3 {
@@ -507,7 +507,7 @@ mod tests {
     #[test]
     fn leader_hints_from_unconfigured_servers_are_ignored() {
         let mut e = endpoints(&["a"]);
-        e.reached(&ConnectTarget::named("a"), Some("C1"), false);
+        e.on_reached(&ConnectTarget::named("a"), Some("C1"), false);
         assert!(!fail(&mut e, "a", Some("x")));
         assert_eq!(next(&mut e), "x");
         assert!(fail(&mut e, "x", Some("y")), "the round is over");
@@ -528,7 +528,7 @@ mod tests {
         assert_eq!(next(&mut e), "b");
         // Once the cluster is known, the unknown server's response can be verified, so the hint
         // is followed.
-        assert_eq!(e.reached(&ConnectTarget::named("b"), Some("C1"), false), Reached::Ours);
+        assert_eq!(e.on_reached(&ConnectTarget::named("b"), Some("C1"), false), Reached::Ours);
         fail(&mut e, "b", Some("http://x"));
         assert_eq!(next(&mut e), "x");
         assert_eq!(next(&mut e), "a", "the hint is used only once");
@@ -538,29 +538,29 @@ mod tests {
     fn the_first_response_pins_the_cluster_id_and_a_mismatch_warns_once() {
         let mut e = endpoints(&["a", "b"]);
         let (a, b) = (ConnectTarget::named("a"), ConnectTarget::named("b"));
-        assert_eq!(e.reached(&a, Some("C1"), false), Reached::Ours);
+        assert_eq!(e.on_reached(&a, Some("C1"), false), Reached::Ours);
         let reason = format!("belongs to cluster C2, not to C1; skipped ({REPLACED_HINT})");
         assert_eq!(
-            e.reached(&b, Some("C2"), false),
+            e.on_reached(&b, Some("C2"), false),
             Reached::Foreign { reason: reason.clone(), should_warn: true }
         );
         assert_eq!(
-            e.reached(&b, Some("C2"), false),
+            e.on_reached(&b, Some("C2"), false),
             Reached::Foreign { reason, should_warn: false }
         );
-        assert!(matches!(e.reached(&a, None, false), Reached::Foreign { .. }));
-        assert_eq!(e.reached(&a, Some("C1"), false), Reached::Ours);
+        assert!(matches!(e.on_reached(&a, None, false), Reached::Foreign { .. }));
+        assert_eq!(e.on_reached(&a, Some("C1"), false), Reached::Ours);
     }
 
     #[test]
     fn the_client_switches_clusters_once_the_servers_agree_and_no_session_is_alive() {
         let mut e = endpoints(&["a", "b", "c"]);
         let [a, b, c] = ["a", "b", "c"].map(ConnectTarget::named);
-        e.reached(&a, Some("C1"), true);
+        e.on_reached(&a, Some("C1"), true);
         let mut switches = |target: &ConnectTarget, cluster: &str, is_free| {
-            let reached = e.reached(target, Some(cluster), is_free);
+            let reached = e.on_reached(target, Some(cluster), is_free);
             if let Reached::Foreign { reason, .. } = &reached {
-                e.failed(
+                e.on_failed(
                     target,
                     &ServerFailure { cluster: Some(cluster.into()), ..ServerFailure::new(reason) },
                     None,
@@ -590,12 +590,12 @@ mod tests {
         let down = |address: &str| (address.to_owned(), ServerFailure::new("down"));
         let switches = |all: &[&str], others: &[(String, ServerFailure)]| {
             let mut e = endpoints(all);
-            e.reached(&ConnectTarget::named("a"), Some("C1"), true);
+            e.on_reached(&ConnectTarget::named("a"), Some("C1"), true);
             for (address, failure) in others {
-                e.failed(&ConnectTarget::named(address), failure, None);
+                e.on_failed(&ConnectTarget::named(address), failure, None);
             }
             matches!(
-                e.reached(&ConnectTarget::named("a"), Some("C2"), true),
+                e.on_reached(&ConnectTarget::named("a"), Some("C2"), true),
                 Reached::Changed { .. }
             )
         };
@@ -610,13 +610,13 @@ mod tests {
         assert!(!switches(&["a", "b"], &[]), "b has not been tried yet");
 
         let mut e = EndpointRotation::new(Vec::new(), vec!["localhost:1".into()], 0);
-        e.looked_up("localhost:1", Ok(vec!["[::1]:1".into(), "127.0.0.1:1".into()]));
+        e.on_looked_up("localhost:1", Ok(vec!["[::1]:1".into(), "127.0.0.1:1".into()]));
         let [v6, v4] = ["[::1]:1", "127.0.0.1:1"]
             .map(|address| e.find(address).expect("known").target.clone());
-        e.reached(&v4, Some("C1"), true);
-        e.failed(&v6, &ServerFailure::new("refused"), None);
+        e.on_reached(&v4, Some("C1"), true);
+        e.on_failed(&v6, &ServerFailure::new("refused"), None);
         assert!(
-            matches!(e.reached(&v4, Some("C2"), true), Reached::Changed { .. }),
+            matches!(e.on_reached(&v4, Some("C2"), true), Reached::Changed { .. }),
             "the server may listen on only one IP family"
         );
     }
@@ -628,15 +628,15 @@ mod tests {
         assert_eq!(e.report(None).len(), 2);
         assert_eq!(e.take_due_names(), ["n:1", "m:1"]);
         let found = |addresses: &[&str]| Ok(addresses.iter().map(|&a| a.to_owned()).collect());
-        assert!(e.looked_up("n:1", found(&["a", "b"])));
-        assert!(!e.looked_up("m:1", found(&["b"])), "two names of one server");
+        assert!(e.on_looked_up("n:1", found(&["a", "b"])));
+        assert!(!e.on_looked_up("m:1", found(&["b"])), "two names of one server");
         assert_eq!([next(&mut e), next(&mut e)], ["a", "b"]);
         fail(&mut e, "a", None);
         assert!(e.take_due_names().is_empty());
         assert_eq!(next(&mut e), "a");
         assert_eq!(e.take_due_names().len(), 2, "names are resolved in every round");
-        assert!(!e.looked_up("n:1", Err(ServerFailure::new("no such host"))));
-        assert!(e.looked_up("n:1", found(&["b", "c"])));
+        assert!(!e.on_looked_up("n:1", Err(ServerFailure::new("no such host"))));
+        assert!(e.on_looked_up("n:1", found(&["b", "c"])));
         let report: Vec<String> = e.report(None).iter().map(ToString::to_string).collect();
         assert_eq!(report, ["n:1 (b): not tried yet", "n:1 (c): not tried yet"]);
     }
