@@ -25,7 +25,7 @@ use crate::keeper::{HoldUpdate, KeeperCommand, KeeperHandle};
 use crate::net::transport::{Query, QueryResponse};
 use crate::session::hold::HoldEvent;
 use crate::session::lease::GuardCell;
-use crate::session::tickets::AcquireId;
+use crate::session::tickets::CallId;
 use crate::sigterm;
 
 /// The state of a [`LockGuard`].
@@ -93,14 +93,14 @@ pub enum GuardState {
 #[must_use = "if unused, the guard is dropped and the lock is released immediately"]
 pub struct LockGuard {
     cell: Arc<GuardCell>,
-    request: AcquireId,
+    request: CallId,
     handle: KeeperHandle,
     /// Hands the lock to the watchdog when its loss signal is first used.
     watched: Once,
 }
 
 impl LockGuard {
-    pub(crate) fn new(cell: Arc<GuardCell>, request: AcquireId, handle: KeeperHandle) -> LockGuard {
+    pub(crate) fn new(cell: Arc<GuardCell>, request: CallId, handle: KeeperHandle) -> LockGuard {
         LockGuard { cell, request, handle, watched: Once::new() }
     }
 

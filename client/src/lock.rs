@@ -25,7 +25,7 @@ use crate::schedule::{RunStart, Schedule};
 use crate::session::LeaseUse;
 use crate::session::hold::HoldAction;
 use crate::session::lease::LeaseTerms;
-use crate::session::tickets::AcquireId;
+use crate::session::tickets::CallId;
 use crate::sigterm;
 use stop::unless_stopped;
 
@@ -647,7 +647,7 @@ impl fmt::Debug for LockBuilder {
 /// Notifies the keeper if an acquire future is dropped before it completes.
 struct PendingAcquire<'a> {
     handle: &'a KeeperHandle,
-    request: AcquireId,
+    request: CallId,
     is_pending: bool,
 }
 

@@ -24,7 +24,7 @@ use crate::net::transport::{Query, QueryResponse};
 use crate::session::LeaseUse;
 use crate::session::hold::HoldEvent;
 use crate::session::lease::{BootTime, GuardCell, LeaseCell};
-use crate::session::tickets::AcquireId;
+use crate::session::tickets::CallId;
 use crate::system::environment::LeaseClock;
 
 /// How often leases are renewed and checked while a lock is held. The interval is short enough that
@@ -63,7 +63,7 @@ struct StubState {
     owner: String,
     reporter: Reporter,
     denied: BTreeSet<String>,
-    holds: BTreeMap<AcquireId, StubHold>,
+    holds: BTreeMap<CallId, StubHold>,
     last_token: u64,
 }
 
@@ -255,11 +255,11 @@ impl StubState {
         }
     }
 
-    fn hold(&mut self, guard: AcquireId) -> Result<&mut StubHold, Error> {
+    fn hold(&mut self, guard: CallId) -> Result<&mut StubHold, Error> {
         self.holds.get_mut(&guard).ok_or(LostReason::Expired.into())
     }
 
-    fn acquire(&mut self, request: AcquireId, wanted: AcquireRequest) -> Result<Acquired, Error> {
+    fn acquire(&mut self, request: CallId, wanted: AcquireRequest) -> Result<Acquired, Error> {
         let AcquireRequest { lock, terms, kind, wait } = wanted;
         if let Some(name) = lock.names.iter().find(|name| self.denied.contains(*name)) {
             return Err(Error::wait_timeout(name, wait.unwrap_or_default()));

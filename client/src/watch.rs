@@ -21,7 +21,7 @@ use crate::keeper::limits;
 use crate::keeper::{KeeperCommand, KeeperHandle, Response};
 use crate::net::transport::{Query, QueryResponse, WatchedStates};
 use crate::session::hold::HoldAction;
-use crate::session::tickets::AcquireId;
+use crate::session::tickets::CallId;
 
 /// A watch on one lock, or on all locks with a name prefix. See
 /// [`Client::watch`](crate::Client::watch).
@@ -44,7 +44,7 @@ use crate::session::tickets::AcquireId;
 /// ```
 pub struct Watch {
     handle: KeeperHandle,
-    request: AcquireId,
+    request: CallId,
     states: mpsc::Receiver<WatchedStates>,
     /// Receives the error that terminates the watch, which is then stored in `error`.
     end: Option<Response<QueryResponse>>,

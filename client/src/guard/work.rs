@@ -6,7 +6,7 @@ use crate::error::Error;
 use crate::keeper::KeeperHandle;
 use crate::session::hold::HoldEvent;
 use crate::session::lease::GuardCell;
-use crate::session::tickets::AcquireId;
+use crate::session::tickets::CallId;
 
 /// Work that is running under a lock, from [`LockGuard::begin_work`](crate::LockGuard::begin_work)
 /// until this value is dropped. Use it for threads that you manage yourself. Otherwise, prefer
@@ -39,7 +39,7 @@ use crate::session::tickets::AcquireId;
 #[must_use = "if unused, the work counts as canceled"]
 pub struct Work {
     cell: Arc<GuardCell>,
-    request: AcquireId,
+    request: CallId,
     handle: KeeperHandle,
     is_complete: bool,
     /// Set while a future is between two polls. A panic then comes from another future, and cancels
@@ -50,7 +50,7 @@ pub struct Work {
 impl Work {
     pub(crate) fn begin(
         cell: Arc<GuardCell>,
-        request: AcquireId,
+        request: CallId,
         handle: KeeperHandle,
     ) -> Result<Work, Error> {
         cell.observe()?;

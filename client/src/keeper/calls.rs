@@ -13,7 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::replacement::Cause;
 use super::{
-    AcquireId, AcquireRequest, Acquired, Keeper, KeeperCommand, KeeperEvent, ReplySender, Slot,
+    AcquireRequest, Acquired, CallId, Keeper, KeeperCommand, KeeperEvent, ReplySender, Slot,
 };
 use crate::error::{CallFailure, Error, LostReason, ServerFailure, Unavailable};
 use crate::info::LockContention;
@@ -138,14 +138,14 @@ pub(super) enum Timer {
 /// share a deadline, so setting or clearing a timer usually changes only a hash set, not the tree.
 /// No group is empty.
 #[derive(Debug, Default)]
-pub(super) struct Timers(BTreeMap<Instant, FxHashSet<(AcquireId, Timer)>>);
+pub(super) struct Timers(BTreeMap<Instant, FxHashSet<(CallId, Timer)>>);
 
 impl Timers {
-    pub(super) fn set(&mut self, at: Instant, request: AcquireId, timer: Timer) {
+    pub(super) fn set(&mut self, at: Instant, request: CallId, timer: Timer) {
         self.0.entry(at).or_default().insert((request, timer));
     }
 
-    pub(super) fn clear(&mut self, at: Instant, request: AcquireId, timer: Timer) {
+    pub(super) fn clear(&mut self, at: Instant, request: CallId, timer: Timer) {
         if let btree_map::Entry::Occupied(mut group) = self.0.entry(at) {
             group.get_mut().remove(&(request, timer));
             if group.get().is_empty() {
@@ -161,7 +161,7 @@ impl Timers {
 
     /// Removes the first group that is due, oldest call first. The caller must check whether each
     /// timer is still set, because handling one may clear another.
-    pub(super) fn take_due(&mut self, now: Instant) -> Option<(Instant, Vec<(AcquireId, Timer)>)> {
+    pub(super) fn take_due(&mut self, now: Instant) -> Option<(Instant, Vec<(CallId, Timer)>)> {
         let due = self.0.first_entry().filter(|group| *group.key() <= now)?;
         let (at, group) = due.remove_entry();
         let mut group: Vec<_> = group.into_iter().collect();
@@ -230,43 +230,38 @@ impl Keeper {
         }
     }
 
-    pub(super) fn begin_call(&mut self, now: Now, request: AcquireId, state: CallState) {
+    pub(super) fn begin_call(&mut self, now: Now, request: CallId, state: CallState) {
         self.calls.insert(request, Call { started: now.at, state, timers: SmallVec::new() });
     }
 
     /// Starts a call that fails unless it gets a response within the connect timeout.
-    pub(super) fn begin_call_with_timeout(
-        &mut self,
-        now: Now,
-        request: AcquireId,
-        state: CallState,
-    ) {
+    pub(super) fn begin_call_with_timeout(&mut self, now: Now, request: CallId, state: CallState) {
         self.begin_call(now, request, state);
         self.set_timer(request, now.at + self.connect_timeout, Timer::Limit);
     }
 
-    pub(super) fn set_timer(&mut self, request: AcquireId, at: Instant, timer: Timer) {
+    pub(super) fn set_timer(&mut self, request: CallId, at: Instant, timer: Timer) {
         if let Some(call) = self.calls.get_mut(&request) {
             call.timers.push((at, timer));
             self.timers.set(at, request, timer);
         }
     }
 
-    pub(super) fn clear_timers(&mut self, request: AcquireId) {
+    pub(super) fn clear_timers(&mut self, request: CallId) {
         let Some(call) = self.calls.get_mut(&request) else { return };
         for (at, timer) in call.timers.drain(..) {
             self.timers.clear(at, request, timer);
         }
     }
 
-    pub(super) fn remove_call(&mut self, request: AcquireId) -> Option<CallState> {
+    pub(super) fn remove_call(&mut self, request: CallId) -> Option<CallState> {
         self.clear_timers(request);
         self.calls.remove(&request).map(|call| call.state)
     }
 
     /// Completes a call and sends `result` to its caller, if still waiting. Acquires and reads use
     /// this only to fail, because their successful results carry a value.
-    pub(super) fn respond(&mut self, request: AcquireId, result: Result<(), Error>) {
+    pub(super) fn respond(&mut self, request: CallId, result: Result<(), Error>) {
         match self.remove_call(request) {
             Some(
                 CallState::Connecting { reply }
@@ -294,9 +289,9 @@ impl Keeper {
     }
 
     /// Returns the calls whose state matches the predicate, oldest first.
-    pub(super) fn calls_that(&self, predicate: impl Fn(&CallState) -> bool) -> Vec<AcquireId> {
+    pub(super) fn calls_that(&self, predicate: impl Fn(&CallState) -> bool) -> Vec<CallId> {
         let matching = self.calls.iter().filter(|(_, call)| predicate(&call.state));
-        let mut requests: Vec<AcquireId> = matching.map(|(&request, _)| request).collect();
+        let mut requests: Vec<CallId> = matching.map(|(&request, _)| request).collect();
         requests.sort_unstable();
         requests
     }
@@ -380,7 +375,7 @@ impl Keeper {
         }
     }
 
-    fn on_timer(&mut self, now: Now, request: AcquireId, timer: Timer) {
+    fn on_timer(&mut self, now: Now, request: CallId, timer: Timer) {
         let Some(call) = self.calls.get_mut(&request) else { return };
         match (timer, &mut call.state) {
             (Timer::Contact, _) if self.streams.reached_any => {}
@@ -423,7 +418,7 @@ impl Keeper {
     /// cluster confirms. A request that was queued fails with [`Error::WaitTimeout`]. A request
     /// that never got a response fails with [`Error::Unavailable`], because nothing shows that the
     /// lock was busy.
-    fn stop_waiting(&mut self, now: Now, request: AcquireId) {
+    fn stop_waiting(&mut self, now: Now, request: CallId) {
         let Some(Call { state: CallState::Acquiring { slot, position, .. }, .. }) =
             self.calls.get(&request)
         else {
@@ -451,7 +446,7 @@ impl Keeper {
         }
     }
 
-    fn fail_as_unavailable(&mut self, now: Now, request: AcquireId) {
+    fn fail_as_unavailable(&mut self, now: Now, request: CallId) {
         let Some(call) = self.calls.get(&request) else { return };
         let waited = now.at - call.started;
         let unavailable = Unavailable { waited, endpoints: self.streams.endpoint_failures() };
@@ -460,7 +455,7 @@ impl Keeper {
 
     /// Returns `error` to the caller. An acquire is canceled, whereas a release or renewal
     /// continues in the background.
-    fn fail(&mut self, request: AcquireId, error: Error) {
+    fn fail(&mut self, request: CallId, error: Error) {
         let Some(call) = self.calls.get_mut(&request) else { return };
         match call.state {
             CallState::Releasing { ref mut reply, ref cell, .. } => {
@@ -533,7 +528,7 @@ impl Keeper {
         &mut self,
         now: Now,
         stream: Attachment,
-        request: AcquireId,
+        request: CallId,
         result: Result<QueryResponse, CallFailure>,
     ) {
         if !self.calls.contains_key(&request) {
@@ -560,7 +555,7 @@ impl Keeper {
     }
 
     /// Schedules the next attempt of a read, and decides whether it needs another connection.
-    fn retry_read(&mut self, now: Now, request: AcquireId, failure: CallFailure) {
+    fn retry_read(&mut self, now: Now, request: CallId, failure: CallFailure) {
         let call = self.calls.get_mut(&request).map(|call| &mut call.state);
         let Some(CallState::Reading { query, task, failures, .. }) = call else { return };
 
@@ -608,7 +603,7 @@ mod tests {
     fn timers_fire_in_order_unless_cleared() {
         let (mut timers, start) = (Timers::default(), Instant::now());
         let at = |ms| start + Duration::from_millis(ms);
-        let request = AcquireId;
+        let request = CallId;
         timers.set(at(2), request(1), Timer::Limit);
         timers.set(at(1), request(3), Timer::Limit);
         timers.set(at(1), request(2), Timer::WaitEnd);

@@ -22,7 +22,7 @@ use crate::net::wire::{LockArguments, WaitLimit};
 use crate::session::LeaseUse;
 use crate::session::hold::{CLOSING, HoldAction, HoldEvent};
 use crate::session::lease::{GuardCell, LeaseTerms};
-use crate::session::tickets::AcquireId;
+use crate::session::tickets::CallId;
 use crate::system::environment::LeaseClock;
 use crate::system::process::ProcessId;
 
@@ -38,31 +38,31 @@ pub(crate) type Response<T> =
 #[derive(Debug)]
 pub(crate) enum KeeperCommand {
     Connect {
-        request: AcquireId,
+        request: CallId,
         reply: ReplySender<()>,
     },
     Acquire {
-        request: AcquireId,
+        request: CallId,
         wanted: AcquireRequest,
         reply: ReplySender<Acquired>,
     },
     // Ends a hold, or cancels an acquire or a watch. `keep` is the retention period for `MarkDone`.
     // `limit` is how long the caller waits for the reply, and defaults to the connect timeout.
     End {
-        request: AcquireId,
+        request: CallId,
         action: HoldAction,
         keep: Duration,
         limit: Option<Duration>,
         reply: Option<ReplySender<()>>,
     },
     Update {
-        request: AcquireId,
-        guard: AcquireId,
+        request: CallId,
+        guard: CallId,
         update: HoldUpdate,
         reply: ReplySender<()>,
     },
     Expire {
-        guard: AcquireId,
+        guard: CallId,
         why: Revocation,
     },
     // Wakes the keeper of a closing client, which keeps a lock only while work is running under it.
@@ -73,13 +73,13 @@ pub(crate) enum KeeperCommand {
         last_run: Option<Duration>,
     },
     Read {
-        request: AcquireId,
+        request: CallId,
         query: Query,
         reply: ReplySender<QueryResponse>,
     },
     // Provides a retry delay: replies after about a second, or after `limit` if that is shorter.
     Pause {
-        request: AcquireId,
+        request: CallId,
         limit: Option<Duration>,
         reply: ReplySender<()>,
     },
@@ -91,7 +91,7 @@ pub(crate) enum KeeperCommand {
 
 impl KeeperCommand {
     /// Returns an `End` command that needs no reply.
-    pub(crate) fn end(request: AcquireId, action: HoldAction) -> KeeperCommand {
+    pub(crate) fn end(request: CallId, action: HoldAction) -> KeeperCommand {
         KeeperCommand::End { request, action, keep: Duration::ZERO, limit: None, reply: None }
     }
 }
@@ -183,8 +183,8 @@ impl KeeperHandle {
         }
     }
 
-    pub(crate) fn next_request(&self) -> AcquireId {
-        AcquireId(self.shared.last_request.fetch_add(1, Ordering::Relaxed) + 1)
+    pub(crate) fn next_request(&self) -> CallId {
+        CallId(self.shared.last_request.fetch_add(1, Ordering::Relaxed) + 1)
     }
 
     /// Posts a command that has no response. Does nothing if the keeper has exited.
@@ -197,7 +197,7 @@ impl KeeperHandle {
     }
 
     /// Applies an event to a hold, and passes the resulting action to the keeper.
-    pub(crate) fn apply(&self, cell: &GuardCell, request: AcquireId, event: HoldEvent) {
+    pub(crate) fn apply(&self, cell: &GuardCell, request: CallId, event: HoldEvent) {
         let (hold, effects) = cell.apply(event);
         match effects.action {
             Some(action) => self.send(KeeperCommand::end(request, action)),

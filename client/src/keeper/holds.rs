@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::calls::{CallState, Timer};
-use super::{AcquireId, Keeper, ReplySender, Slot};
+use super::{CallId, Keeper, ReplySender, Slot};
 use crate::error::{Error, LostReason};
 use crate::session::ClientSession;
 use crate::session::hold::{HoldAction, HoldEvent, REPORTED};
@@ -24,7 +24,7 @@ impl Keeper {
     pub(super) fn end_hold(
         &mut self,
         now: Now,
-        request: AcquireId,
+        request: CallId,
         action: HoldAction,
         keep: Duration,
         reply: Option<(ReplySender<()>, Instant)>,
@@ -139,12 +139,12 @@ impl Keeper {
     }
 
     /// The lock of this request, if it is held and not overdue.
-    pub(super) fn live_hold(&self, request: AcquireId) -> Option<(Slot, &Arc<GuardCell>)> {
+    pub(super) fn live_hold(&self, request: CallId) -> Option<(Slot, &Arc<GuardCell>)> {
         self.calls.get(&request)?.state.hold().filter(|(_, cell)| !cell.hold().is(REPORTED))
     }
 
     /// Reports the loss of a single lock whose session is still alive.
-    pub(super) fn lose_lock(&mut self, request: AcquireId, reason: LostReason) {
+    pub(super) fn lose_lock(&mut self, request: CallId, reason: LostReason) {
         if let Some((_, cell)) = self.live_hold(request) {
             self.report_end(cell, reason, None);
         }

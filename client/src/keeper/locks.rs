@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::calls::{Call, CallState, Timer};
-use super::{AcquireId, AcquireRequest, Acquired, HoldUpdate, Keeper, ReplySender, Slot};
+use super::{AcquireRequest, Acquired, CallId, HoldUpdate, Keeper, ReplySender, Slot};
 use crate::error::{Done, EndpointFailure, Error, HumanDuration, LostReason, WaitTimeout};
 use crate::info::{FencingToken, LockContention, Mode, Revocation};
 use crate::net::wire::{LockArguments, OpError};
@@ -30,7 +30,7 @@ impl Keeper {
     pub(super) fn acquire(
         &mut self,
         now: Now,
-        request: AcquireId,
+        request: CallId,
         wanted: AcquireRequest,
         reply: ReplySender<Acquired>,
     ) {
@@ -61,7 +61,7 @@ impl Keeper {
 
     /// Adds an acquire to a session, which is created if necessary. Also resubmits an acquire whose
     /// session or response was lost.
-    fn submit(&mut self, now: Now, request: AcquireId) {
+    fn submit(&mut self, now: Now, request: CallId) {
         let Some(Call { state: CallState::Acquiring { wanted, .. }, .. }) =
             self.calls.get(&request)
         else {
@@ -115,7 +115,7 @@ impl Keeper {
         }
     }
 
-    pub(super) fn abandon(&mut self, slot: Slot, request: AcquireId) {
+    pub(super) fn abandon(&mut self, slot: Slot, request: CallId) {
         if let Some(session) = self.sessions.get_mut(slot) {
             session.tickets.abandon(request);
         }
@@ -124,8 +124,8 @@ impl Keeper {
     pub(super) fn update(
         &mut self,
         now: Now,
-        request: AcquireId,
-        guard: AcquireId,
+        request: CallId,
+        guard: CallId,
         update: HoldUpdate,
         reply: ReplySender<()>,
     ) {
@@ -151,7 +151,7 @@ impl Keeper {
     /// Warns if the request is waiting for a lock that this client holds. Locks are not reentrant,
     /// so this may be a deadlock. Warns only once, because an application's tasks may also compete
     /// for a lock intentionally.
-    pub(super) fn warn_of_own_lock(&mut self, now: Now, request: AcquireId, lock: &LockArguments) {
+    pub(super) fn warn_of_own_lock(&mut self, now: Now, request: CallId, lock: &LockArguments) {
         if self.warned_of_own_lock {
             return;
         }
@@ -249,7 +249,7 @@ impl Keeper {
         }
     }
 
-    fn on_queued(&mut self, request: AcquireId, position: u32) {
+    fn on_queued(&mut self, request: CallId, position: u32) {
         if let Some(Call { started, state: CallState::Acquiring { position: known, .. }, .. }) =
             self.calls.get_mut(&request)
         {
@@ -267,7 +267,7 @@ impl Keeper {
         &mut self,
         now: Now,
         slot: Slot,
-        request: AcquireId,
+        request: CallId,
         token: FencingToken,
         attempts: u32,
         unconfirmed: Option<BootTime>,
@@ -305,7 +305,7 @@ impl Keeper {
     /// lists each endpoint's failure.
     pub(super) fn fail_as_not_acquired(
         &mut self,
-        request: AcquireId,
+        request: CallId,
         contention: LockContention,
         unreachable: Vec<EndpointFailure>,
     ) {
@@ -345,7 +345,7 @@ impl Keeper {
     /// Handles a request whose final response was lost: while the client was disconnected, either
     /// the wait timed out or the lock was granted and freed again. Resubmits the request if the
     /// caller has time left.
-    fn on_outcome_lost(&mut self, request: AcquireId) {
+    fn on_outcome_lost(&mut self, request: CallId) {
         let now = self.now();
         let has_time_left = |call: &Call| match &call.state {
             CallState::Acquiring { wanted, .. } => {
@@ -364,7 +364,7 @@ impl Keeper {
     /// Handles the confirmation of a grant to a waiter. The waiter may have died, so such a grant
     /// expires at a short deadline unless a renewal confirms it (see `tickets/expiry.rs`). This
     /// removes that deadline. If the guard has already seen the deadline pass, the lock stays lost.
-    fn on_confirmed(&mut self, slot: Slot, request: AcquireId) {
+    fn on_confirmed(&mut self, slot: Slot, request: CallId) {
         if let Some((_, cell)) = self.live_hold(request)
             && !cell.confirm()
         {
@@ -376,7 +376,7 @@ impl Keeper {
 
     /// Lets a lock expire with its current lease, because the caller cannot tell whether the lock
     /// is still in use.
-    pub(super) fn expire(&mut self, guard: AcquireId, why: Revocation) {
+    pub(super) fn expire(&mut self, guard: CallId, why: Revocation) {
         if let Some((slot, _)) = self.live_hold(guard)
             && let Some(ticket) = self.session(slot).tickets.ticket(guard)
             && let Some((request, ends)) = self.session(slot).on_revoked(ticket)
@@ -386,7 +386,7 @@ impl Keeper {
     }
 
     /// Marks a held lock as revoked. The lock expires at `ends`, regardless of later renewals.
-    pub(super) fn on_revoked(&mut self, request: AcquireId, ends: BootTime, why: Revocation) {
+    pub(super) fn on_revoked(&mut self, request: CallId, ends: BootTime, why: Revocation) {
         if let Some((_, cell)) = self.live_hold(request)
             && cell.revocation().is_none()
         {

@@ -40,7 +40,7 @@ use crate::net::endpoints::EndpointRotation;
 use crate::net::transport::{AcceptedStream, Conn, Connector, Health, QueryResponse};
 use crate::net::wire::{Attachment, Key, Number, OpError, ServerEvent, SessionId, millis};
 use crate::session::lease::{BootTime, LeaseTerms, Now};
-use crate::session::tickets::{AcquireId, Effects};
+use crate::session::tickets::{CallId, Effects};
 use crate::session::{ClientSession, LeaseExpired};
 use crate::system::environment::{ConnectTarget, Executor, LeaseClock, Random};
 use crate::system::exit::{EndStage, ExitSignal};
@@ -56,35 +56,13 @@ use streams::{Need, ServerStreams};
 
 /// Events from the keeper's tasks.
 enum KeeperEvent {
-    LookedUp {
-        name: String,
-        found: Result<Vec<String>, ServerFailure>,
-    },
-    Connected {
-        attempt: u64,
-        result: Result<Box<AcceptedStream>, ServerFailure>,
-    },
-    Received {
-        stream: Attachment,
-        result: Result<Vec<ServerEvent>, ServerFailure>,
-    },
-    Probed {
-        stream: Attachment,
-        health: Health,
-    },
-    StandbyReady {
-        id: u64,
-        target: ConnectTarget,
-        conn: Conn,
-    },
-    StandbyGone {
-        id: u64,
-    },
-    ReadResult {
-        stream: Attachment,
-        request: AcquireId,
-        result: Result<QueryResponse, CallFailure>,
-    },
+    LookedUp { name: String, found: Result<Vec<String>, ServerFailure> },
+    Connected { attempt: u64, result: Result<Box<AcceptedStream>, ServerFailure> },
+    Received { stream: Attachment, result: Result<Vec<ServerEvent>, ServerFailure> },
+    Probed { stream: Attachment, health: Health },
+    StandbyReady { id: u64, target: ConnectTarget, conn: Conn },
+    StandbyGone { id: u64 },
+    ReadResult { stream: Attachment, request: CallId, result: Result<QueryResponse, CallFailure> },
 }
 
 /// Capacity of the channel from the tasks to the keeper. It is full only while the keeper is busy,
@@ -154,9 +132,9 @@ pub(crate) struct Keeper {
     by_id: BTreeMap<SessionId, Slot>,
     /// The sessions whose open or resume is awaiting a response.
     by_key: BTreeMap<Key, Slot>,
-    calls: FxHashMap<AcquireId, Call>,
+    calls: FxHashMap<CallId, Call>,
     /// The reads that have yet to be sent. Some of these calls may have completed in the meantime.
-    unsent_reads: BTreeSet<AcquireId>,
+    unsent_reads: BTreeSet<CallId>,
     timers: Timers,
     last_slot: u64,
     last_key: u64,

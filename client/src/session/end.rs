@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{ClientSession, CloseState, LeaseUse, Stage};
 use crate::net::wire::OpError;
 use crate::session::lease::{BootTime, LeaseTerms, Now, margin};
-use crate::session::tickets::AcquireId;
+use crate::session::tickets::CallId;
 
 /// How long the client keeps trying to close a session that expired locally during an outage. The
 /// cluster's clock stops in an outage, so without the close, the session's locks stay held for up
@@ -130,13 +130,13 @@ impl ClientSession {
 
     /// Schedules the release of a lock that its guard saw expire while the session is still alive.
     /// The release waits until the lock would have expired on the cluster too.
-    pub(crate) fn release_lost(&mut self, now: Now, request: AcquireId) {
+    pub(crate) fn release_lost(&mut self, now: Now, request: CallId) {
         self.tickets.release_at(now.boot.plus(margin(self.lease.ttl)), request);
     }
 
     /// Schedules the release of a lock for the end of its lock delay. If the session is not renewed
     /// until then, the cluster applies the delay, which is part of the lease.
-    pub(crate) fn release_after_delay(&mut self, now: Now, request: AcquireId) {
+    pub(crate) fn release_after_delay(&mut self, now: Now, request: CallId) {
         // The margin covers a clock that runs faster than the cluster's.
         let delay = self.lease.lock_delay;
         self.tickets.release_at(now.boot.plus(delay + margin(delay)), request);

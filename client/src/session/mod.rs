@@ -32,9 +32,7 @@ use crate::session::lease::{
     BootTime, Lease, LeaseCell, LeaseTerms, Now, RESPONSE_LIMIT_MAX, RenewalResponse,
     response_limit,
 };
-use crate::session::tickets::{
-    AcquireId, BUSY_LIMIT, Effect, Effects, LockEnd, RETRY_PAUSE, Tickets,
-};
+use crate::session::tickets::{BUSY_LIMIT, CallId, Effect, Effects, LockEnd, RETRY_PAUSE, Tickets};
 use crate::system::environment::LeaseClock;
 use end::HoldLimit;
 
@@ -107,7 +105,7 @@ pub(crate) struct ClientSession {
     /// or after a rejection.
     owes_renewal: bool,
     /// The pending `extend` calls, each with the number of its renewal once that is queued.
-    extends: Vec<(AcquireId, Option<Number>)>,
+    extends: Vec<(CallId, Option<Number>)>,
     response_by: Option<Instant>,
     /// Whether `response_by` has already been postponed for a busy cluster.
     has_waited_longer: bool,
@@ -439,7 +437,7 @@ impl ClientSession {
 
     /// Renews the lease with the caller's TTL. The TTL of an automatically renewed lease can only
     /// be increased. Returns whether the TTL has changed.
-    pub(crate) fn extend(&mut self, now: Now, request: AcquireId, ttl: Duration) -> bool {
+    pub(crate) fn extend(&mut self, now: Now, request: CallId, ttl: Duration) -> bool {
         let ttl = if self.kind != LeaseUse::Manual { ttl.max(self.lease.ttl) } else { ttl };
         let has_changed = std::mem::replace(&mut self.lease.ttl, ttl) != ttl;
         self.must_send_ttl |= has_changed;
@@ -448,11 +446,11 @@ impl ClientSession {
         has_changed
     }
 
-    pub(crate) fn forget_extend(&mut self, request: AcquireId) {
+    pub(crate) fn forget_extend(&mut self, request: CallId) {
         self.extends.retain(|&(extend, _)| extend != request);
     }
 
-    pub(crate) fn take_extends(&mut self) -> Vec<AcquireId> {
+    pub(crate) fn take_extends(&mut self) -> Vec<CallId> {
         std::mem::take(&mut self.extends).into_iter().map(|(request, _)| request).collect()
     }
 
@@ -541,7 +539,7 @@ impl ClientSession {
     /// Limits a revoked lock to the current lease, as the cluster does. A revocation arrives before
     /// the response to any later renewal, so the current lease includes no time gained after it. If
     /// the lock is held, returns its request and expiry time.
-    pub(crate) fn on_revoked(&mut self, ticket: Ticket) -> Option<(AcquireId, BootTime)> {
+    pub(crate) fn on_revoked(&mut self, ticket: Ticket) -> Option<(CallId, BootTime)> {
         let held_until = self.lease.deadline()?;
         let free_at = self.lease.free_at()?;
         self.tickets.revoke(ticket, LockEnd { held_until, free_at })
@@ -549,7 +547,7 @@ impl ClientSession {
 
     /// Handles a rejected renewal. If a new TTL is not allowed, restores the last accepted TTL and
     /// returns the calls to fail.
-    pub(crate) fn on_renewal_rejected(&mut self, now: Now, error: &OpError) -> Vec<AcquireId> {
+    pub(crate) fn on_renewal_rejected(&mut self, now: Now, error: &OpError) -> Vec<CallId> {
         if self.is_closing() {
             self.on_close_rejected(now, error);
             return Vec::new();
@@ -599,7 +597,7 @@ impl ClientSession {
     pub(crate) fn acquire(
         &mut self,
         now: Now,
-        request: AcquireId,
+        request: CallId,
         lock: Arc<LockArguments>,
         wait: WaitLimit,
     ) {

@@ -41,7 +41,7 @@ impl Rig {
     /// An opened session with one held lock.
     fn holding(kind: LeaseUse, ttl: u64) -> Rig {
         let mut rig = Rig::new(kind, ttl);
-        rig.session.acquire(rig.now(), AcquireId(1), Arc::default(), None);
+        rig.session.acquire(rig.now(), CallId(1), Arc::default(), None);
         rig.attach();
         rig.opened(1).unwrap();
         rig.ops();
@@ -101,7 +101,7 @@ impl Rig {
 #[test]
 fn no_operation_is_sent_until_the_open_or_resume_completes() {
     let mut rig = Rig::new(LeaseUse::Shared, 9);
-    rig.session.acquire(rig.now(), AcquireId(1), Arc::default(), None);
+    rig.session.acquire(rig.now(), CallId(1), Arc::default(), None);
     assert!(matches!(rig.attach(), Op::Open(_)));
     assert!(rig.ops().is_empty());
     rig.opened(1).unwrap();
@@ -217,7 +217,7 @@ fn the_renewal_timeout_is_at_most_a_share_of_the_remaining_lease() {
     // The client has requested a longer TTL, which the cluster has not granted yet.
     let mut rig = Rig::holding(LeaseUse::Shared, 9);
     rig.pass(3_000);
-    rig.session.extend(rig.now(), AcquireId(7), Duration::from_secs(3_600));
+    rig.session.extend(rig.now(), CallId(7), Duration::from_secs(3_600));
     rig.renew();
     assert_eq!(rig.wakes_in(), Some(Duration::from_millis(5_910) / 3));
     // Late in the lease, the timeout shrinks with the remaining time.
@@ -296,10 +296,10 @@ fn retry_after_cannot_delay_a_renewal_until_the_lease_expires() {
 #[test]
 fn a_rejected_ttl_fails_the_extend_call_and_renewals_use_the_old_ttl() {
     let mut rig = Rig::holding(LeaseUse::Shared, 9);
-    rig.session.extend(rig.now(), AcquireId(7), Duration::from_secs(3_600));
+    rig.session.extend(rig.now(), CallId(7), Duration::from_secs(3_600));
     rig.renew();
     let failed = rig.session.on_renewal_rejected(rig.now(), &rejection("INVALID_ARGUMENT", None));
-    assert_eq!(failed, [AcquireId(7)]);
+    assert_eq!(failed, [CallId(7)]);
     assert!(rig.session.wants_renewal(rig.now()));
     rig.number += 1;
     let names = rig.session.queue_renewal(rig.now(), Number(rig.number), Duration::from_secs(3));
@@ -345,7 +345,7 @@ fn a_not_attached_error_causes_an_immediate_resume_but_no_busy_loop() {
 #[test]
 fn a_grant_discovered_by_a_resume_is_confirmed_by_retrying_the_acquire() {
     let mut rig = Rig::new(LeaseUse::Manual, 9);
-    rig.session.acquire(rig.now(), AcquireId(1), Arc::default(), None);
+    rig.session.acquire(rig.now(), CallId(1), Arc::default(), None);
     rig.attach();
     rig.opened(1).unwrap();
     rig.ops();
@@ -372,7 +372,7 @@ fn a_session_without_auto_renew_is_renewed_once_after_the_grant() {
 #[test]
 fn a_close_is_sent_after_pending_releases_and_resent_on_the_next_stream() {
     let mut rig = Rig::holding(LeaseUse::Shared, 9);
-    rig.session.tickets.abandon(AcquireId(1));
+    rig.session.tickets.abandon(CallId(1));
     rig.session.close();
     let ops = rig.ops();
     assert!(matches!(ops[..], [Op::Release(_), Op::Close(_)]), "{ops:?}");
@@ -387,7 +387,7 @@ fn a_close_is_sent_after_pending_releases_and_resent_on_the_next_stream() {
 fn an_empty_session_is_unused_after_one_ttl_if_shared_and_otherwise_immediately() {
     let mut rig = Rig::holding(LeaseUse::Shared, 9);
     assert!(!rig.session.is_unused(rig.now()));
-    rig.session.tickets.abandon(AcquireId(1));
+    rig.session.tickets.abandon(CallId(1));
     assert!(!rig.session.is_unused(rig.now()), "the release is still pending");
     rig.session.on_outcome(rig.now(), Ticket(1), TicketResponse::Finished, &mut Vec::new());
     assert!(!rig.session.is_unused(rig.now()));
@@ -395,7 +395,7 @@ fn an_empty_session_is_unused_after_one_ttl_if_shared_and_otherwise_immediately(
     assert!(rig.session.is_unused(rig.now()));
 
     let mut rig = Rig::holding(LeaseUse::Manual, 9);
-    rig.session.tickets.abandon(AcquireId(1));
+    rig.session.tickets.abandon(CallId(1));
     rig.session.on_outcome(rig.now(), Ticket(1), TicketResponse::Finished, &mut Vec::new());
     assert!(rig.session.is_unused(rig.now()));
 }
@@ -403,7 +403,7 @@ fn an_empty_session_is_unused_after_one_ttl_if_shared_and_otherwise_immediately(
 #[test]
 fn a_stale_idle_timer_does_not_cause_a_busy_loop() {
     let mut rig = Rig::holding(LeaseUse::Shared, 9);
-    rig.session.tickets.abandon(AcquireId(1));
+    rig.session.tickets.abandon(CallId(1));
     rig.session.on_outcome(rig.now(), Ticket(1), TicketResponse::Finished, &mut Vec::new());
     assert!(!rig.session.is_unused(rig.now()));
     // The check above started the idle timer. Now a resume reports the lock as still held, so the
@@ -462,7 +462,7 @@ fn a_busy_leader_counts_as_responsive_but_a_server_without_a_leader_does_not() {
 #[test]
 fn acquires_at_an_overloaded_leader_back_off_and_cause_a_renewal_instead_of_a_resume() {
     let mut rig = Rig::holding(LeaseUse::Shared, 90);
-    rig.session.acquire(rig.now(), AcquireId(2), Arc::default(), None);
+    rig.session.acquire(rig.now(), CallId(2), Arc::default(), None);
     let mut sent_at_ms = Vec::new();
     for ms in (0..6_000).step_by(100) {
         if !rig.ops().is_empty() {
@@ -480,7 +480,7 @@ fn acquires_at_an_overloaded_leader_back_off_and_cause_a_renewal_instead_of_a_re
 #[test]
 fn a_waiter_renews_every_three_seconds_despite_a_long_ttl() {
     let mut rig = Rig::new(LeaseUse::Shared, 90);
-    rig.session.acquire(rig.now(), AcquireId(1), Arc::default(), None);
+    rig.session.acquire(rig.now(), CallId(1), Arc::default(), None);
     rig.attach();
     rig.opened(1).unwrap();
     rig.pass(10_000);
@@ -510,7 +510,7 @@ fn a_waiter_renews_every_three_seconds_despite_a_long_ttl() {
 fn a_grant_to_a_waiter_is_not_confirmed_by_an_earlier_renewal() {
     for kind in [LeaseUse::Manual, LeaseUse::Shared] {
         let mut rig = Rig::new(kind, 60);
-        rig.session.acquire(rig.now(), AcquireId(1), Arc::default(), None);
+        rig.session.acquire(rig.now(), CallId(1), Arc::default(), None);
         rig.attach();
         rig.opened(1).unwrap();
         rig.session.on_outcome(

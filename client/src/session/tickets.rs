@@ -57,7 +57,7 @@ use unacked::UnackedTickets;
 
 /// Identifies a call from the application, and the guard that results from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct AcquireId(pub u64);
+pub(crate) struct CallId(pub u64);
 
 /// How far the newest ticket may be ahead of `acked`. The cluster rejects tickets beyond
 /// this window.
@@ -95,7 +95,7 @@ const DUPLICATES_MAX: u8 = 3;
 struct PendingTicket {
     /// `request` and `lock` are `None` if the cluster reported this ticket but no local caller
     /// owns it.
-    request: Option<AcquireId>,
+    request: Option<CallId>,
     phase: Phase,
     lock: Option<Arc<LockArguments>>,
     wait: WaitLimit,
@@ -152,7 +152,7 @@ enum Phase {
 #[derive(Debug, Default)]
 pub(crate) struct Tickets {
     entries: FxHashMap<Ticket, PendingTicket>,
-    by_request: FxHashMap<AcquireId, Ticket>,
+    by_request: FxHashMap<CallId, Ticket>,
     /// Tickets whose operation must be sent.
     unsent: BTreeSet<Ticket>,
     /// Tickets whose operation must be sent again, and when.
@@ -211,8 +211,8 @@ impl Tickets {
     }
 
     /// The requests of all callers in this session, oldest first.
-    pub(crate) fn requests(&self) -> Vec<AcquireId> {
-        let mut requests: Vec<AcquireId> = self.by_request.keys().copied().collect();
+    pub(crate) fn requests(&self) -> Vec<CallId> {
+        let mut requests: Vec<CallId> = self.by_request.keys().copied().collect();
         requests.sort_unstable();
         requests
     }
@@ -223,7 +223,7 @@ impl Tickets {
 
     pub(crate) fn acquire(
         &mut self,
-        request: AcquireId,
+        request: CallId,
         lock: Arc<LockArguments>,
         wait: WaitLimit,
         now: BootTime,
@@ -245,12 +245,12 @@ impl Tickets {
         self.unacked.push(ticket);
     }
 
-    pub(crate) fn ticket(&self, request: AcquireId) -> Option<Ticket> {
+    pub(crate) fn ticket(&self, request: CallId) -> Option<Ticket> {
         self.by_request.get(&request).copied()
     }
 
     /// Releases the lock and marks it done for the retention period `keep`.
-    pub(crate) fn finish(&mut self, request: AcquireId, keep: Duration) {
+    pub(crate) fn finish(&mut self, request: CallId, keep: Duration) {
         if let Some(entry) =
             self.by_request.get(&request).and_then(|ticket| self.entries.get_mut(ticket))
         {
@@ -265,19 +265,19 @@ impl Tickets {
     }
 
     /// The calls that are waiting for the cluster to confirm a done mark.
-    pub(crate) fn finishing(&self) -> impl Iterator<Item = AcquireId> {
+    pub(crate) fn finishing(&self) -> impl Iterator<Item = CallId> {
         let finishing = self.entries.values().filter(|entry| entry.keep.is_some());
         finishing.filter_map(|entry| entry.request)
     }
 
     /// The rate limit error that has kept the cluster from accepting this request, if any.
-    pub(crate) fn rate_limited(&self, request: AcquireId) -> Option<OpError> {
+    pub(crate) fn rate_limited(&self, request: CallId) -> Option<OpError> {
         let entry = self.entries.get(self.by_request.get(&request)?)?;
         entry.rate_limited.as_deref().cloned()
     }
 
     /// Cancels a request that the caller no longer wants, or releases its lock if it was granted.
-    pub(crate) fn abandon(&mut self, request: AcquireId) {
+    pub(crate) fn abandon(&mut self, request: CallId) {
         let Some(&ticket) = self.by_request.get(&request) else {
             return;
         };
@@ -684,7 +684,7 @@ impl Tickets {
         }
     }
 
-    fn remove(&mut self, ticket: Ticket) -> Option<AcquireId> {
+    fn remove(&mut self, ticket: Ticket) -> Option<CallId> {
         self.on_acquire_acked(ticket);
         // Switching to `Asking`, which has no counter, removes the ticket from the `held` and
         // `queued` counts.

@@ -1,6 +1,6 @@
 //! The outcomes that a session reports to the callers of its requests.
 
-use super::AcquireId;
+use super::CallId;
 use crate::error::LostReason;
 use crate::info::{FencingToken, LockContention};
 use crate::net::wire::OpError;
@@ -27,4 +27,4 @@ pub(crate) enum Effect {
 }
 
 /// The effects to deliver to callers, in order.
-pub(crate) type Effects = Vec<(AcquireId, Effect)>;
+pub(crate) type Effects = Vec<(CallId, Effect)>;

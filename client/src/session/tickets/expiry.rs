@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::{AcquireId, Effect, Effects, PendingTicket, Phase, Tickets};
+use super::{CallId, Effect, Effects, PendingTicket, Phase, Tickets};
 use crate::error::LostReason;
 use crate::net::wire::{Number, Ticket, UnconfirmedGrant};
 use crate::session::lease::{BootTime, margin};
@@ -75,7 +75,7 @@ impl Tickets {
 
     /// Marks a lock as revoked, where `end` is the expiry of the session's current lease. If the
     /// lock is held, returns its request and the holder's deadline.
-    pub(crate) fn revoke(&mut self, ticket: Ticket, end: LockEnd) -> Option<(AcquireId, BootTime)> {
+    pub(crate) fn revoke(&mut self, ticket: Ticket, end: LockEnd) -> Option<(CallId, BootTime)> {
         let entry =
             self.entries.get(&ticket).filter(|entry| matches!(entry.phase, Phase::Held(_)))?;
         // An unconfirmed grant may expire earlier. Once the lock is revoked, no renewal can lift
@@ -132,7 +132,7 @@ impl Tickets {
     }
 
     /// Schedules the release, at `free_at`, of a lock that its caller no longer holds.
-    pub(crate) fn release_at(&mut self, free_at: BootTime, request: AcquireId) {
+    pub(crate) fn release_at(&mut self, free_at: BootTime, request: CallId) {
         if let Some(ticket) = self.by_request.remove(&request) {
             self.entries.get_mut(&ticket).expect("indexed tickets have an entry").request = None;
             self.lost.insert((free_at, ticket));

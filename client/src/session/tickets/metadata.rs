@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{AcquireId, Tickets};
+use super::{CallId, Tickets};
 
 /// Updates that queue up behind an unconfirmed one are merged, so many callers can wait for the
 /// same update. Beyond this many, the oldest caller gets no response and times out.
@@ -11,7 +11,7 @@ const ANNOTATORS_MAX: usize = 1_024;
 #[derive(Debug, Default)]
 pub(super) struct MetadataUpdate {
     pub metadata: BTreeMap<String, String>,
-    pub callers: Vec<AcquireId>,
+    pub callers: Vec<CallId>,
     /// Whether the update has been sent since the last resume, so that a response is expected.
     pub is_sent: bool,
 }
@@ -20,8 +20,8 @@ impl Tickets {
     /// Queues an update that replaces the metadata of the lock held by `guard`.
     pub(crate) fn annotate(
         &mut self,
-        guard: AcquireId,
-        request: AcquireId,
+        guard: CallId,
+        request: CallId,
         metadata: BTreeMap<String, String>,
     ) {
         let Some(&ticket) = self.by_request.get(&guard) else { return };

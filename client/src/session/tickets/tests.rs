@@ -33,7 +33,7 @@ impl Rig {
     }
 
     fn acquire(&mut self, request: u64) {
-        self.tickets.acquire(AcquireId(request), Arc::default(), None, self.boot());
+        self.tickets.acquire(CallId(request), Arc::default(), None, self.boot());
     }
 
     /// The clock that measures leases. In these tests it simply follows `self.now`.
@@ -43,7 +43,7 @@ impl Rig {
     }
 
     fn abandon(&mut self, request: u64) {
-        self.tickets.abandon(AcquireId(request));
+        self.tickets.abandon(CallId(request));
     }
 
     /// Returns the operations that are due, abbreviated. `A3/1` is an acquire of ticket 3 with
@@ -108,8 +108,8 @@ fn error(reason: &str) -> TicketResponse {
     })
 }
 
-fn request(id: u64) -> AcquireId {
-    AcquireId(id)
+fn request(id: u64) -> CallId {
+    CallId(id)
 }
 
 #[test]
