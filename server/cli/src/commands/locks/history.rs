@@ -92,8 +92,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         only_lost: false,
     };
 
-    let asked = ask_each(&request, target).await;
-    let missing: Vec<String> = asked
+    let results = ask_each(&request, target).await;
+    let unreachable_servers: Vec<String> = results
         .iter()
         .filter(|(_, response)| response.is_err())
         .map(|(name, _)| name.clone())
@@ -101,13 +101,13 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let is_unreadable = |response: &Result<HistoryResponse, Failure>| {
         response.as_ref().is_ok_and(|response| response.unreadable)
     };
-    let damaged: Vec<String> = asked
+    let damaged_servers: Vec<String> = results
         .iter()
         .filter(|(_, response)| is_unreadable(response))
         .map(|(name, _)| name.clone())
         .collect();
 
-    let responses = calls::successful_responses(asked)?;
+    let responses = calls::successful_responses(results)?;
     let mut holds = merged(&responses, args.limit as usize);
     let responses = most_complete(responses);
     let timed_out = responses.iter().all(|response| response.timed_out);
@@ -119,35 +119,35 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let room = if args.resource.is_some() { limit } else { limit - holds.len() };
     // Reading the current holds needs a leader. Without one, still print the past holds, which
     // matter most during an outage.
-    let (now, outcome) = match current_holds(&args, room, target).await {
+    let (current, outcome) = match current_holds(&args, room, target).await {
         // Exit with an error afterwards, so that a script does not mistake the partial result for a
         // complete one.
         Err(failure @ Failure::NoLeader(_)) => (Vec::new(), Err(failure)),
-        now => (now?, Ok(())),
+        current => (current?, Ok(())),
     };
     let current_unknown = outcome.is_err();
 
-    let excess = (holds.len() + now.len()).saturating_sub(limit);
+    let excess = (holds.len() + current.len()).saturating_sub(limit);
     holds.drain(..excess);
-    holds.extend(now);
+    holds.extend(current);
     let limit_reached = holds.len() >= limit;
 
-    let unseen = unseen(&responses, request.since_ms, request.until_ms);
-    let since = responses.iter().map(|response| response.reaches_back_ms).min().unwrap_or_default();
+    let gaps = unseen(&responses, request.since_ms, request.until_ms);
+    let history_start_ms =
+        responses.iter().map(|response| response.reaches_back_ms).min().unwrap_or_default();
     let only_lost = responses.iter().all(|response| response.only_lost);
     let left_out: u64 =
         responses.iter().map(|response| response.left_out).min().unwrap_or_default();
 
     if args.json {
         let holds: Vec<Value> = holds.iter().map(|hold| json::as_json("PastHold", hold)).collect();
-        let unseen: Vec<Value> =
-            unseen.iter().map(|span| json::as_json("TimeSpan", span)).collect();
+        let gaps: Vec<Value> = gaps.iter().map(|span| json::as_json("TimeSpan", span)).collect();
         print::json(&json!({
             "holds": holds,
-            "reaches_back_ms": since,
+            "reaches_back_ms": history_start_ms,
             "only_lost": only_lost,
             "left_out": left_out,
-            "unseen": unseen,
+            "unseen": gaps,
             "current_unknown": current_unknown,
             "timed_out": timed_out,
             "unreadable": unreadable,
@@ -157,7 +157,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     }
 
     match holds.is_empty() {
-        true if request.until_ms != 0 && request.until_ms < since => {
+        true if request.until_ms != 0 && request.until_ms < history_start_ms => {
             print::line("Unknown: these servers' history does not go back that far")?
         }
         true if unreadable || timed_out => {
@@ -165,7 +165,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         }
         // A hold is recorded only when it ends. One that was active at the requested time is
         // missing if it ended in a later gap.
-        true if args.at.is_some() && !unseen.is_empty() => {
+        true if args.at.is_some() && !gaps.is_empty() => {
             print::line("Unknown: these servers' history has a gap at that time or later")?
         }
         true if current_unknown => {
@@ -173,9 +173,9 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         }
         true => print::line("No matching grants in these servers' history")?,
         false => {
-            let one = args.resource.is_some();
+            let is_single_lock = args.resource.is_some();
             let rows = holds.iter().map(row);
-            match one {
+            match is_single_lock {
                 true => print::table(
                     ["FROM (UTC)", "TO", "HELD", "HOLDER", "WAITED", "ENDED"],
                     rows.map(|[_, rest @ ..]| rest),
@@ -209,8 +209,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
             "The search timed out, so grants may be missing. Narrow it with NAME, --prefix, --since or --at.",
         )?;
     }
-    if !damaged.is_empty() {
-        let servers = damaged.join(", ");
+    if !damaged_servers.is_empty() {
+        let servers = damaged_servers.join(", ");
         print::line(format_args!(
             "Failed to read the history file on {servers}. See the server log."
         ))?;
@@ -223,23 +223,23 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         )?;
     }
 
-    print::line(format_args!("History starts at {}.", utc(since)))?;
+    print::line(format_args!("History starts at {}.", format_utc(history_start_ms)))?;
     if left_out > 0 {
         print::line(format_args!(
             "{left_out} grants were not recorded because of high load, most of them shorter than a second."
         ))?;
     }
     if !timed_out {
-        for span in &unseen {
+        for span in &gaps {
             print::line(format_args!(
                 "None of these servers has history from {} to {}.",
-                utc(span.from_ms),
-                utc(span.to_ms)
+                format_utc(span.from_ms),
+                format_utc(span.to_ms)
             ))?;
         }
     }
-    if !missing.is_empty() {
-        print::line(format_args!("No response from {}.", missing.join(", ")))?;
+    if !unreachable_servers.is_empty() {
+        print::line(format_args!("No response from {}.", unreachable_servers.join(", ")))?;
     }
 
     outcome
@@ -262,19 +262,20 @@ pub fn span(hold: &PastHold) -> TimeSpan {
 pub fn merged(responses: &[HistoryResponse], most: usize) -> Vec<PastHold> {
     // If several servers report a hold, prefer the earliest end time. A server that lacks the exact
     // time reports when it learned of the end, which can only be later.
-    let doubt = |hold: &PastHold| (span(hold).to_ms, hold.end_estimated, hold.start_estimated);
-    let mut all: BTreeMap<(u64, &str, i32), &PastHold> = BTreeMap::new();
+    let inaccuracy = |hold: &PastHold| (span(hold).to_ms, hold.end_estimated, hold.start_estimated);
+    let mut best_reports: BTreeMap<(u64, &str, i32), &PastHold> = BTreeMap::new();
     for hold in responses.iter().flat_map(|response| &response.holds) {
         // The key includes how the hold ended, because one fencing token can have two records. A
         // holder can end its hold by marking the lock's job as done, and an operator can later
         // revoke that mark.
-        let best = all.entry((hold.fencing_token, &hold.resource_id, hold.end)).or_insert(hold);
-        if doubt(hold) < doubt(best) {
+        let best =
+            best_reports.entry((hold.fencing_token, &hold.resource_id, hold.end)).or_insert(hold);
+        if inaccuracy(hold) < inaccuracy(best) {
             *best = hold;
         }
     }
 
-    let mut holds: Vec<PastHold> = all.into_values().cloned().collect();
+    let mut holds: Vec<PastHold> = best_reports.into_values().cloned().collect();
     holds.sort_by_key(|hold| (span(hold).to_ms, hold.fencing_token));
     holds.split_off(holds.len().saturating_sub(most))
 }
@@ -283,10 +284,10 @@ pub fn merged(responses: &[HistoryResponse], most: usize) -> Vec<PastHold> {
 /// cannot fill another server's gaps if its search timed out, or if it records only expired and
 /// revoked holds (the default without `--history`).
 pub fn most_complete(mut responses: Vec<HistoryResponse>) -> Vec<HistoryResponse> {
-    let lack =
+    let incompleteness =
         |response: &HistoryResponse| (response.only_lost, !response.unreadable, response.timed_out);
-    let least = responses.iter().map(lack).min();
-    responses.retain(|response| Some(lack(response)) == least);
+    let least = responses.iter().map(incompleteness).min();
+    responses.retain(|response| Some(incompleteness(response)) == least);
     responses
 }
 
@@ -294,33 +295,33 @@ pub fn most_complete(mut responses: Vec<HistoryResponse>) -> Vec<HistoryResponse
 /// after `until_ms`, because a hold is recorded only when it ends, and a hold that began before
 /// `until_ms` may have ended in that gap.
 pub fn unseen(responses: &[HistoryResponse], since_ms: i64, until_ms: i64) -> Vec<TimeSpan> {
-    let of = |response: &HistoryResponse| -> Vec<TimeSpan> {
-        let before = TimeSpan { from_ms: i64::MIN, to_ms: response.reaches_back_ms };
-        std::iter::once(before).chain(response.gaps.iter().copied()).collect()
+    let gaps_of = |response: &HistoryResponse| -> Vec<TimeSpan> {
+        let before_history = TimeSpan { from_ms: i64::MIN, to_ms: response.reaches_back_ms };
+        std::iter::once(before_history).chain(response.gaps.iter().copied()).collect()
     };
 
-    let reaches_back =
+    let history_start_ms =
         responses.iter().map(|response| response.reaches_back_ms).min().unwrap_or_default();
-    let asked = TimeSpan { from_ms: since_ms.max(reaches_back), to_ms: i64::MAX };
+    let requested = TimeSpan { from_ms: since_ms.max(history_start_ms), to_ms: i64::MAX };
 
     // Intersect the requested period with each server's gaps.
-    let mut unseen = vec![asked];
+    let mut common_gaps = vec![requested];
     for response in responses {
-        let gaps = of(response);
-        let both = unseen.iter().flat_map(|one| {
-            gaps.iter().map(|other| TimeSpan {
-                from_ms: one.from_ms.max(other.from_ms),
-                to_ms: one.to_ms.min(other.to_ms),
+        let server_gaps = gaps_of(response);
+        let overlaps = common_gaps.iter().flat_map(|common| {
+            server_gaps.iter().map(|gap| TimeSpan {
+                from_ms: common.from_ms.max(gap.from_ms),
+                to_ms: common.to_ms.min(gap.to_ms),
             })
         });
-        unseen = both.filter(|span| span.from_ms < span.to_ms).collect();
+        common_gaps = overlaps.filter(|span| span.from_ms < span.to_ms).collect();
     }
 
-    unseen.sort_by_key(|span| span.from_ms);
-    if let Some(last) = unseen.iter().position(|span| until_ms != 0 && span.to_ms > until_ms) {
-        unseen.truncate(last + 1);
+    common_gaps.sort_by_key(|span| span.from_ms);
+    if let Some(last) = common_gaps.iter().position(|span| until_ms != 0 && span.to_ms > until_ms) {
+        common_gaps.truncate(last + 1);
     }
-    unseen
+    common_gaps
 }
 
 /// The current holders of the matching locks, up to the limit `most`.
@@ -329,26 +330,26 @@ async fn current_holds(
     most: usize,
     target: &Target,
 ) -> Result<Vec<PastHold>, Failure> {
-    let now = print::unix_ms();
-    let hold = |name: &str, holder: LockHolder| PastHold {
+    let now_ms = print::unix_ms();
+    let to_hold = |name: &str, holder: LockHolder| PastHold {
         resource_id: name.to_owned(),
         owner: holder.owner,
         fencing_token: holder.fencing_token,
-        held: Some(TimeSpan { from_ms: now - holder.held_ms, to_ms: 0 }),
+        held: Some(TimeSpan { from_ms: now_ms - holder.held_ms, to_ms: 0 }),
         ..Default::default()
     };
     let is_match = |holder: &LockHolder| {
         !holder.done
             && holder.owner.starts_with(&args.holder)
-            && args.at.is_none_or(|at| now - holder.held_ms <= at)
+            && args.at.is_none_or(|at| now_ms - holder.held_ms <= at)
     };
 
     if let Some(name) = &args.resource {
         let holders = get::holders(name, target).await?.into_iter().filter(is_match);
-        return Ok(holders.take(most).map(|holder| hold(name, holder)).collect());
+        return Ok(holders.take(most).map(|holder| to_hold(name, holder)).collect());
     }
 
-    let mut next = ListLocksRequest {
+    let mut request = ListLocksRequest {
         prefix: args.prefix.clone(),
         holder: args.holder.clone(),
         page_size: 1_000,
@@ -356,7 +357,7 @@ async fn current_holds(
     };
     let mut found = Vec::new();
     while found.len() < most {
-        let page = list::page(&next, target).await?;
+        let page = list::page(&request, target).await?;
         for lock in page.locks.into_iter().filter(|lock| lock.holder_count > 0 && !lock.done) {
             let LockSummary { owner, fencing_token, held_ms, .. } = lock;
             let holders = match lock.holder_count > 1 && found.len() < most {
@@ -364,12 +365,15 @@ async fn current_holds(
                 false => vec![LockHolder { owner, fencing_token, held_ms, ..Default::default() }],
             };
             found.extend(
-                holders.into_iter().filter(is_match).map(|holder| hold(&lock.resource_id, holder)),
+                holders
+                    .into_iter()
+                    .filter(is_match)
+                    .map(|holder| to_hold(&lock.resource_id, holder)),
             );
         }
 
-        next.page_token = page.next_page_token;
-        if next.page_token.is_empty() {
+        request.page_token = page.next_page_token;
+        if request.page_token.is_empty() {
             break;
         }
     }
@@ -380,20 +384,21 @@ async fn current_holds(
 
 fn row(hold: &PastHold) -> [String; 7] {
     let TimeSpan { from_ms, to_ms } = span(hold);
-    let is_over = to_ms > 0;
-    let end_ms = if is_over { to_ms } else { print::unix_ms() };
-    let held = print::brief_ms(end_ms - from_ms);
-    let time =
-        |unix_ms, is_estimated| format!("{}{}", if is_estimated { "~" } else { "" }, utc(unix_ms));
+    let has_ended = to_ms > 0;
+    let end_ms = if has_ended { to_ms } else { print::unix_ms() };
+    let held_for = print::brief_ms(end_ms - from_ms);
+    let time = |unix_ms, is_estimated| {
+        format!("{}{}", if is_estimated { "~" } else { "" }, format_utc(unix_ms))
+    };
 
     [
         print::name(&hold.resource_id),
         time(from_ms, hold.start_estimated),
-        if is_over { time(to_ms, hold.end_estimated) } else { "now".to_owned() },
-        held,
+        if has_ended { time(to_ms, hold.end_estimated) } else { "now".to_owned() },
+        held_for,
         hold.owner.clone(),
-        if is_over { print::brief_ms(hold.waited_ms) } else { "-".to_owned() },
-        if is_over { ending(hold) } else { "still held".to_owned() },
+        if has_ended { print::brief_ms(hold.waited_ms) } else { "-".to_owned() },
+        if has_ended { ending(hold) } else { "still held".to_owned() },
     ]
 }
 
@@ -411,9 +416,10 @@ pub fn ending(hold: &PastHold) -> String {
 }
 
 /// Formats a time in UTC, omitting the date if it is today.
-fn utc(unix_ms: i64) -> String {
-    let since = Duration::from_millis(unix_ms.try_into().unwrap_or_default());
-    let text = humantime::format_rfc3339_seconds(UNIX_EPOCH + since).to_string().replace('T', " ");
+fn format_utc(unix_ms: i64) -> String {
+    let since_epoch = Duration::from_millis(unix_ms.try_into().unwrap_or_default());
+    let text =
+        humantime::format_rfc3339_seconds(UNIX_EPOCH + since_epoch).to_string().replace('T', " ");
     let text = text.trim_end_matches('Z');
 
     let now = UNIX_EPOCH + Duration::from_millis(print::unix_ms().unsigned_abs());
