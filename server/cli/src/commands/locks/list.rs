@@ -102,39 +102,40 @@ pub async fn execute(mut args: Args, target: Result<Target, Failure>) -> Result<
     };
 
     // Only one of these is used, depending on the flags.
-    let mut rows = Rows::new(HEADINGS);
-    let mut waited_for = Rows::new(WAITING_HEADINGS);
-    let mut array = JsonArray::default();
+    let mut table = Rows::new(HEADINGS);
+    let mut waiting_table = Rows::new(WAITING_HEADINGS);
+    let mut json_array = JsonArray::default();
 
-    let mut left = args.limit.unwrap_or(u64::MAX);
-    let mut any = false;
+    let mut remaining = args.limit.unwrap_or(u64::MAX);
+    let mut has_printed = false;
 
     let Args { prefix, waiting, holder, .. } = args;
-    let mut next = ListLocksRequest { prefix, waited_for: waiting, holder, ..Default::default() };
+    let mut request =
+        ListLocksRequest { prefix, waited_for: waiting, holder, ..Default::default() };
     loop {
-        next.page_size = u32::try_from(left).unwrap_or(PAGE_SIZE).min(PAGE_SIZE);
+        request.page_size = u32::try_from(remaining).unwrap_or(PAGE_SIZE).min(PAGE_SIZE);
         let page = match &source {
             Source::Servers(target) if waiting => {
-                longest_queues(next.clone(), left, target).await?
+                longest_queues(request.clone(), remaining, target).await?
             }
-            Source::Servers(target) => page(&next, target).await?,
-            Source::Stopped(server) => server.page(&next),
+            Source::Servers(target) => page(&request, target).await?,
+            Source::Stopped(server) => server.page(&request),
         };
 
-        let locks = page.locks.iter().take(usize::try_from(left).unwrap_or(usize::MAX));
-        left -= locks.len() as u64;
+        let locks = page.locks.iter().take(usize::try_from(remaining).unwrap_or(usize::MAX));
+        remaining -= locks.len() as u64;
         if locks.len() > 0 {
-            any = true;
+            has_printed = true;
         }
         let reader = match args.json {
-            true => array.print(locks.map(|lock| json::as_json("LockSummary", lock)))?,
-            false if locks.len() > 0 && waiting => waited_for.print(locks.map(waited_for_row))?,
-            false if locks.len() > 0 => rows.print(locks.map(row))?,
+            true => json_array.print(locks.map(|lock| json::as_json("LockSummary", lock)))?,
+            false if locks.len() > 0 && waiting => waiting_table.print(locks.map(waiting_row))?,
+            false if locks.len() > 0 => table.print(locks.map(row))?,
             false => Reader::IsThere,
         };
 
-        next.page_token = page.next_page_token;
-        if next.page_token.is_empty() || left == 0 || reader == Reader::HasLeft {
+        request.page_token = page.next_page_token;
+        if request.page_token.is_empty() || remaining == 0 || reader == Reader::HasLeft {
             break;
         }
     }
@@ -144,22 +145,22 @@ pub async fn execute(mut args: Args, target: Result<Target, Failure>) -> Result<
     {
         server.explain();
     }
-    if !any && next.prefix.contains('*') {
+    if !has_printed && request.prefix.contains('*') {
         print::aside(
             "note: PREFIX is not a pattern, so `*` is matched literally; pass only the start of the lock name",
         );
     }
 
-    match (args.json, any) {
-        (true, _) => array.end(),
+    match (args.json, has_printed) {
+        (true, _) => json_array.end(),
         (false, true) => Ok(()),
         (false, false) if waiting => print::line("No matching locks have waiters"),
-        (false, false) if !next.holder.is_empty() => print::line(format_args!(
+        (false, false) if !request.holder.is_empty() => print::line(format_args!(
             "No matching locks have a holder whose name starts with {}",
-            next.holder
+            request.holder
         )),
-        (false, false) if next.prefix.is_empty() => print::line("No locks"),
-        (false, false) => print::line(format_args!("No locks with prefix {}", next.prefix)),
+        (false, false) if request.prefix.is_empty() => print::line("No locks"),
+        (false, false) => print::line(format_args!("No locks with prefix {}", request.prefix)),
     }
 }
 
@@ -167,34 +168,35 @@ pub async fn execute(mut args: Args, target: Result<Target, Failure>) -> Result<
 /// to 15 waiters come before those with 4 to 7, and so on. So this function reads pages until no
 /// unread lock can make the top `limit`, and sorts the result.
 async fn longest_queues(
-    mut next: ListLocksRequest,
+    mut request: ListLocksRequest,
     limit: u64,
     target: &Target,
 ) -> Result<ListLocksResponse, Failure> {
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
     let mut locks: Vec<LockSummary> = Vec::new();
-    next.page_size = PAGE_SIZE;
+    request.page_size = PAGE_SIZE;
 
     loop {
-        let page = ask(&next, target).await?;
+        let page = request_page(&request, target).await?;
 
         // A server of an older release ignores `waited_for`, and returns all locks in name order. A
         // lock without waiters reveals such a server, and all pages must then be read.
-        let is_ordered = page.locks.iter().all(|lock| lock.queue_length > 0);
-        let last = if is_ordered { page.locks.last() } else { None };
+        let is_ordered_by_queue = page.locks.iter().all(|lock| lock.queue_length > 0);
+        let last = if is_ordered_by_queue { page.locks.last() } else { None };
         // An unread lock is at most in the last lock's group, such as 4 to 7 waiters.
-        let later_max = last.map_or(u32::MAX, |last| u32::MAX >> last.queue_length.leading_zeros());
+        let unread_queue_max =
+            last.map_or(u32::MAX, |last| u32::MAX >> last.queue_length.leading_zeros());
 
         locks.extend(page.locks.into_iter().filter(|lock| lock.queue_length > 0));
-        next.page_token = page.next_page_token;
-        if locks.len() < limit && !next.page_token.is_empty() {
+        request.page_token = page.next_page_token;
+        if locks.len() < limit && !request.page_token.is_empty() {
             continue;
         }
 
         locks.sort_by_key(|lock| Reverse((lock.queue_length, lock.waiting_ms)));
         locks.truncate(limit);
-        let is_top_final = locks.last().is_some_and(|last| last.queue_length >= later_max);
-        if next.page_token.is_empty() || is_top_final {
+        let is_top_final = locks.last().is_some_and(|last| last.queue_length >= unread_queue_max);
+        if request.page_token.is_empty() || is_top_final {
             return Ok(ListLocksResponse { locks, next_page_token: String::new() });
         }
     }
@@ -207,7 +209,7 @@ pub async fn page(
     request: &ListLocksRequest,
     target: &Target,
 ) -> Result<ListLocksResponse, Failure> {
-    let mut page = ask(request, target).await?;
+    let mut page = request_page(request, target).await?;
 
     let is_match = |owner: &str| owner.starts_with(&request.holder);
     for lock in &mut page.locks {
@@ -229,7 +231,10 @@ pub async fn page(
     Ok(page)
 }
 
-async fn ask(request: &ListLocksRequest, target: &Target) -> Result<ListLocksResponse, Failure> {
+async fn request_page(
+    request: &ListLocksRequest,
+    target: &Target,
+) -> Result<ListLocksResponse, Failure> {
     let page = calls::idempotent(target, Duration::ZERO, async |mut attempt: calls::Attempt| {
         let request = attempt.request(request.clone());
         attempt.client.list_locks(request).await
@@ -237,8 +242,8 @@ async fn ask(request: &ListLocksRequest, target: &Target) -> Result<ListLocksRes
     page.await.map_err(|reason| reason.into_failure(""))
 }
 
-fn waited_for_row(lock: &LockSummary) -> [String; 6] {
-    let held = |text: String| if lock.holder_count > 0 { text } else { "-".to_owned() };
+fn waiting_row(lock: &LockSummary) -> [String; 6] {
+    let if_held = |text: String| if lock.holder_count > 0 { text } else { "-".to_owned() };
     let others = lock.holder_count.saturating_sub(1);
     let others = if others > 0 { format!(" and {others} more") } else { String::new() };
 
@@ -246,19 +251,19 @@ fn waited_for_row(lock: &LockSummary) -> [String; 6] {
         print::name(&lock.resource_id),
         lock.queue_length.to_string(),
         print::brief_ms(lock.waiting_ms),
-        held(format!("{}{others}", lock.owner)),
-        held(print::brief_ms(lock.held_ms)),
+        if_held(format!("{}{others}", lock.owner)),
+        if_held(print::brief_ms(lock.held_ms)),
         if lock.revoked { "revoked".to_owned() } else { String::new() },
     ]
 }
 
 fn row(lock: &LockSummary) -> [String; 7] {
-    let held = |text: String| if lock.holder_count > 0 { text } else { "-".to_owned() };
+    let if_held = |text: String| if lock.holder_count > 0 { text } else { "-".to_owned() };
     [
         print::name(&lock.resource_id),
-        held(lock.owner.clone()),
-        held(lock.fencing_token.to_string()),
-        held(print::brief_ms(lock.remaining_ms)),
+        if_held(lock.owner.clone()),
+        if_held(lock.fencing_token.to_string()),
+        if_held(print::brief_ms(lock.remaining_ms)),
         if lock.done { "done" } else { print::mode(lock.mode()) }.to_owned(),
         lock.holder_count.to_string(),
         lock.queue_length.to_string(),
