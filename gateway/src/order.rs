@@ -62,8 +62,11 @@ pub struct LockOrderEntry {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CommandRole {
+    /// The command may still reduce its locks, so later commands wait for it.
     Undecided,
+    /// The command is releasing or shortening its locks, so later commands wait for it.
     Reducing,
+    /// No command waits for this one as a reducer.
     Harmless,
 }
 
@@ -191,6 +194,7 @@ impl LockOrderEntry {
                 if role == CommandRole::Reducing {
                     queue.reductions += 1;
                 }
+                // A waiter checks only the first reducer, so no other removal can end its wait.
                 was_first
             });
         }
@@ -269,6 +273,7 @@ impl LockOrderEntry {
         Stamp { gateway: self.order.gateway, connection: origin.identity(), sequence }
     }
 
+    /// Notes that the `Lock` calls have ended. Only an abandoned acquire has waiters to wake.
     pub fn end_acquire(&mut self) {
         let Some(sequence) = self.acquire_in_flight.take() else { return };
         for JoinedQueue { queue, .. } in &self.joined_queues {

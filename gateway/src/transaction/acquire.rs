@@ -8,9 +8,19 @@
 use super::{Knowledge, Transaction};
 use crate::cluster::{Acquired, Lease};
 use crate::draft::Acquisition;
-use crate::hold::{Claim, Hold};
+use crate::hold::{Claim, Hold, Stamp};
 use crate::rejection::Rejection;
 use crate::resp::Reply;
+
+/// The result of an acquire's `Lock` calls.
+struct LockCalls {
+    /// The locks that were granted.
+    leases: Vec<Lease>,
+    /// A lock is unanswered if a call for it got no response.
+    unanswered: Option<(String, Claim)>,
+    /// The lock that was taken and its hold, or why a call failed. `Ok(None)` if all were granted.
+    conflict: Result<Option<(String, Hold)>, Rejection>,
+}
 
 impl Transaction<'_> {
     /// Acquires all locks or none. Returns false if one is taken.
@@ -21,24 +31,8 @@ impl Transaction<'_> {
         known: &mut Knowledge,
     ) -> Result<bool, Rejection> {
         let stamp = self.lock_order.begin_acquire(self.origin);
-        let mut leases = Vec::new();
-        // A lock is unanswered if a call for it got no response.
-        let mut unanswered = None;
-        let mut conflict = Ok(None);
-        for Acquisition { name, value, ttl, is_default_ttl } in locks {
-            let claim = Claim::new(self.client, stamp, value, is_default_ttl.then_some(*ttl));
-            let called = self.caller.acquire(name, &claim, *ttl, &self.origin.has_hung_up).await;
-            conflict = match called.response {
-                Ok(Acquired::Granted(lease)) => {
-                    leases.push(lease);
-                    continue;
-                }
-                Ok(Acquired::Taken(hold)) => Ok(Some((name.clone(), hold))),
-                Err(rejection) => Err(rejection),
-            };
-            unanswered = called.has_lost_attempt.then(|| (name.clone(), claim));
-            break;
-        }
+        let LockCalls { mut leases, unanswered, mut conflict } =
+            self.send_lock_calls(locks, stamp).await;
 
         let was_granted = leases.len() == locks.len();
         let may_hold = was_granted || unanswered.is_some();
@@ -52,23 +46,23 @@ impl Transaction<'_> {
             let lost = self.renew_until_next_to_reply(&mut leases).await;
             conflict = lost.map(|lost| lost.map(|name| (name, Hold::opaque("", 0))));
         }
-        if may_hold && !is_disowned && (self.origin.has_hung_up() || !matches!(conflict, Ok(None)))
-        {
+        let has_succeeded = matches!(conflict, Ok(None));
+
+        // The client may have left during that wait, or may be about to be told of a failure.
+        if may_hold && !is_disowned && (self.origin.has_hung_up() || !has_succeeded) {
             is_disowned = self.disown_if_reentrant(locks, reply, known).await;
         }
 
-        let is_partial = match &conflict {
-            Ok(None) if is_disowned => return Ok(true),
-            Ok(None) => {
-                for (lease, lock) in leases.into_iter().zip(locks) {
-                    self.origin.contended.remove(&lock.name);
-                    self.grants.insert(lease, lock.value.clone(), &self.caller.credentials);
-                }
-                return Ok(true);
+        if has_succeeded {
+            if !is_disowned {
+                self.remember_grants(leases, locks);
             }
-            Ok(Some(_)) => true,
-            Err(_) => leases.len() + usize::from(unanswered.is_some()) < locks.len(),
-        };
+            return Ok(true);
+        }
+
+        let is_taken = matches!(conflict, Ok(Some(_)));
+        let held_at_most = leases.len() + usize::from(unanswered.is_some());
+        let is_partial = is_taken || held_at_most < locks.len();
         if is_partial && locks.len() > 1 && !is_disowned {
             Box::pin(self.roll_back(leases, unanswered)).await;
         }
@@ -78,6 +72,52 @@ impl Transaction<'_> {
             self.origin.contended.insert(name);
         }
         Ok(false)
+    }
+
+    /// A contended lock can be free at every read, and yet taken at every acquire. So if this last
+    /// attempt fails too, do not read again, and let the command see the lock as taken. The
+    /// holder's value is then unknown, so this works only if the reply does not depend on
+    /// that value.
+    pub(super) async fn prepare_last_acquire(
+        &self,
+        locks: &[Acquisition],
+        reply: &Reply,
+        known: &mut Knowledge,
+    ) {
+        let is_reentrant =
+            Box::pin(self.work.is_reentrant(locks, reply, known.snapshot.clone())).await;
+        if !is_reentrant {
+            known.kept_after_conflict.extend(locks.iter().map(|lock| lock.name.clone()));
+        }
+    }
+
+    /// Calls `Lock` for one lock at a time, and stops at the first that is not granted.
+    async fn send_lock_calls(&self, locks: &[Acquisition], stamp: Stamp) -> LockCalls {
+        let mut leases = Vec::new();
+        for Acquisition { name, value, ttl, is_default_ttl } in locks {
+            let claim = Claim::new(self.client, stamp, value, is_default_ttl.then_some(*ttl));
+            let called = self.caller.acquire(name, &claim, *ttl, &self.origin.has_hung_up).await;
+            let conflict = match called.response {
+                Ok(Acquired::Granted(lease)) => {
+                    leases.push(lease);
+                    continue;
+                }
+                Ok(Acquired::Taken(hold)) => Ok(Some((name.clone(), hold))),
+                Err(rejection) => Err(rejection),
+            };
+
+            let unanswered = called.has_lost_attempt.then(|| (name.clone(), claim));
+            return LockCalls { leases, unanswered, conflict };
+        }
+        LockCalls { leases, unanswered: None, conflict: Ok(None) }
+    }
+
+    /// Ends the connection's polling of these locks, and lets their releases skip the read.
+    fn remember_grants(&self, leases: Vec<Lease>, locks: &[Acquisition]) {
+        for (lease, lock) in leases.into_iter().zip(locks) {
+            self.origin.contended.remove(&lock.name);
+            self.grants.insert(lease, lock.value.clone(), &self.caller.credentials);
+        }
     }
 
     /// For an acquire whose client may not learn of its grant. Returns whether the command is

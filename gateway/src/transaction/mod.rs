@@ -91,6 +91,14 @@ impl Knowledge {
             && holds.any(|hold| hold.lasts_until <= Instant::now())
     }
 
+    /// Recomputes the time that the Redis clients' leases have left.
+    fn update_remaining_leases(&mut self) {
+        let holds = Arc::make_mut(&mut self.snapshot).values_mut().flatten();
+        for hold in holds.filter(|hold| hold.claim.is_some()) {
+            hold.remaining = hold.lasts_until.saturating_duration_since(Instant::now());
+        }
+    }
+
     /// Records that an acquire conflicted with `hold`.
     fn on_conflict(&mut self, name: &str, hold: Hold) {
         if self.kept_after_conflict.contains(name) {
@@ -110,14 +118,15 @@ impl Transaction<'_> {
         Ok(reply)
     }
 
+    /// Reads and plans, waits for earlier reducers, and commits. Starts over if a lock has changed.
+    ///
+    /// Except for a blind acquire, a command joins the queues of its locks as a reducer, which
+    /// later commands wait for. If its plan neither releases nor shortens, it unblocks them before
+    /// it commits. Otherwise they wait until the cluster has responded to that change.
     async fn run(&mut self, names: &[String]) -> Result<Reply, Rejection> {
         let mut known = Knowledge::default();
         if let Some(name) = self.work.blind_acquire() {
-            self.lock_order.unblock_later_commands();
-            known.kept_after_conflict.insert(name.clone());
-            if !self.origin.contended.is_polling(&name) {
-                known.record(name, None);
-            }
+            self.prepare_blind_acquire(name, &mut known);
         }
 
         // Join the queues only now, after admission. Otherwise admitted commands could wait for one
@@ -129,48 +138,22 @@ impl Transaction<'_> {
 
         let mut conflicts = 0;
         while conflicts <= CONFLICTS_MAX {
-            let DryRun { reply, changes, has_shown_lease } =
-                match self.work.dry_run(known.snapshot.clone()).await {
-                    Ok(plan) => plan,
-                    Err(Stop::Rejected(rejection)) => return Err(rejection),
-                    Err(Stop::NeedsLocks(names)) => {
-                        self.read(names, &mut known).await?;
-                        continue;
-                    }
-                };
+            let plan = self.read_and_plan(&mut known).await?;
             self.admitted.finish_reading();
 
             // A release confirms nothing to its client, so it need not wait for other releases.
-            if !changes.is_release()
-                && !self.wait_for_earlier_reducers(&changes, &mut known).await?
-            {
-                continue;
-            }
-
-            let is_committed = match changes {
-                Changes::Nothing => self.confirm_reads(has_shown_lease, &mut known).await,
-                Changes::Acquire(locks) => {
-                    // A contended lock can be free at every read, and yet taken at every acquire.
-                    // So if this last attempt fails too, do not read again, and let the command see
-                    // the lock as taken. The holder's value is then unknown, so this works only if
-                    // the reply does not depend on that value.
-                    if conflicts + 1 == CONFLICTS_MAX
-                        && !Box::pin(self.work.is_reentrant(&locks, &reply, known.snapshot.clone()))
-                            .await
-                    {
-                        known
-                            .kept_after_conflict
-                            .extend(locks.iter().map(|lock| lock.name.clone()));
-                    }
-                    self.acquire(&locks, &reply, &mut known).await?
+            if !plan.changes.is_release() {
+                let is_current = self.wait_for_earlier_reducers(&plan.changes, &mut known).await?;
+                if !is_current {
+                    continue;
                 }
-                Changes::Update(holds) => self.update(holds, &mut known).await?,
-            };
-
-            if is_committed {
-                return Ok(reply);
             }
-            conflicts += 1;
+
+            let is_last_attempt = conflicts + 1 == CONFLICTS_MAX;
+            match self.commit(plan, is_last_attempt, &mut known).await? {
+                Some(reply) => return Ok(reply),
+                None => conflicts += 1,
+            }
         }
 
         Err(Rejection::Refused(format!(
@@ -178,6 +161,50 @@ impl Transaction<'_> {
         )))
     }
 
+    /// A plain `SET NX` plans no reduction, and its reply does not depend on the holder's value. So
+    /// it blocks no later command, and assumes that the lock is free unless the client is polling.
+    fn prepare_blind_acquire(&mut self, name: String, known: &mut Knowledge) {
+        self.lock_order.unblock_later_commands();
+        known.kept_after_conflict.insert(name.clone());
+        if !self.origin.contended.is_polling(&name) {
+            known.record(name, None);
+        }
+    }
+
+    /// Repeats the dry run, and reads the locks that it asks for, until it completes.
+    async fn read_and_plan(&mut self, known: &mut Knowledge) -> Result<DryRun, Rejection> {
+        loop {
+            match self.work.dry_run(known.snapshot.clone()).await {
+                Ok(plan) => return Ok(plan),
+                Err(Stop::Rejected(rejection)) => return Err(rejection),
+                Err(Stop::NeedsLocks(names)) => self.read(names, known).await?,
+            }
+        }
+    }
+
+    /// Applies the plan, and returns its reply. Returns `None` if the command must run again.
+    async fn commit(
+        &mut self,
+        plan: DryRun,
+        is_last_attempt: bool,
+        known: &mut Knowledge,
+    ) -> Result<Option<Reply>, Rejection> {
+        let DryRun { reply, changes, has_shown_lease } = plan;
+        let is_committed = match changes {
+            Changes::Nothing => self.confirm_reads(has_shown_lease, known).await,
+            Changes::Acquire(locks) => {
+                if is_last_attempt {
+                    self.prepare_last_acquire(&locks, &reply, known).await;
+                }
+                self.acquire(&locks, &reply, known).await?
+            }
+            Changes::Update(holds) => self.update(holds, known).await?,
+        };
+        Ok(is_committed.then_some(reply))
+    }
+
+    /// Adds the locks to the snapshot. Omits a lock that an abandoned acquire may have taken since
+    /// the read, so that the next dry run asks for it again.
     async fn read(&mut self, names: Vec<String>, known: &mut Knowledge) -> Result<(), Rejection> {
         check_key_count(known.snapshot.len() + names.len())?;
         self.lock_order.join_queues(&names);
@@ -209,9 +236,11 @@ impl Transaction<'_> {
         if !changes.is_shortening() {
             self.lock_order.unblock_later_commands();
         }
-        let mut reduced =
-            with_deadline(self.caller.deadline, self.lock_order.wait_for_earlier_reducers())
-                .await?;
+
+        let wait = self.lock_order.wait_for_earlier_reducers();
+        let mut reduced = with_deadline(self.caller.deadline, wait).await?;
+
+        // Only a lock that was read as held must be read again.
         reduced.retain(|name| known.snapshot.get(name).is_some_and(Option::is_some));
         for name in &reduced {
             Arc::make_mut(&mut known.snapshot).remove(name);
@@ -274,13 +303,7 @@ impl Transaction<'_> {
         }
 
         if has_shown_lease {
-            for hold in Arc::make_mut(&mut known.snapshot)
-                .values_mut()
-                .flatten()
-                .filter(|hold| hold.claim.is_some())
-            {
-                hold.remaining = hold.lasts_until.saturating_duration_since(Instant::now());
-            }
+            known.update_remaining_leases();
         }
         !has_shown_lease
     }

@@ -68,11 +68,7 @@ impl Transaction<'_> {
         known: &mut Knowledge,
     ) -> Result<bool, Rejection> {
         holds.retain(|(_, hold, _)| !known.released_tokens.contains(&hold.token));
-        for (name, hold, update) in &holds {
-            if *update == HoldUpdate::Release && !self.may_release(name, hold, known) {
-                Box::pin(self.check_age_again(name, hold.token, known)).await?;
-            }
-        }
+        self.check_release_ages(&holds, known).await?;
 
         let mut leases = Vec::new();
         let mut gone = Vec::new();
@@ -87,16 +83,9 @@ impl Transaction<'_> {
             };
 
             let mut lease = Lease::unconfirmed(name, claim, hold.token, ttl);
-            let updated = match update {
-                HoldUpdate::SetTtl(_) if hold.outlasts(ttl) => {
-                    Box::pin(self.shorten(&mut lease, &hold, known)).await?
-                }
-                // The version lets the cluster store this TTL. The lease that was read is no
-                // longer, so it cannot get shorter.
-                HoldUpdate::SetTtl(_) => self.caller.renew(&mut lease, hold.version).await?,
-                _ => Updated::Done,
-            };
-            if updated == Updated::Gone {
+            if matches!(update, HoldUpdate::SetTtl(_))
+                && self.set_ttl(&mut lease, &hold, known).await? == Updated::Gone
+            {
                 known.treat_as_free(lease.name);
                 return Ok(false);
             }
@@ -105,6 +94,7 @@ impl Transaction<'_> {
 
         if !leases.is_empty() {
             self.lock_order.unblock_later_commands();
+            // This also sends each `Extend`, because an unconfirmed lease is due for renewal.
             gone.extend(self.renew_until_next_to_reply(&mut leases).await?);
         }
         leases.iter().for_each(|lease| self.grants.note_renewal(lease));
@@ -114,6 +104,22 @@ impl Transaction<'_> {
         Ok(is_complete)
     }
 
+    /// Fails if one of the holds to be released may be newer than the command.
+    async fn check_release_ages(
+        &self,
+        holds: &[(String, Hold, HoldUpdate)],
+        known: &Knowledge,
+    ) -> Result<(), Rejection> {
+        for (name, hold, update) in holds {
+            if *update == HoldUpdate::Release && !self.may_release(name, hold, known) {
+                Box::pin(self.check_age_again(name, hold.token, known)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// If the release gets no response, it is resent in the background, and later commands on the
+    /// lock keep waiting for it.
     async fn release(
         &mut self,
         name: &str,
@@ -137,6 +143,22 @@ impl Transaction<'_> {
         called.response
     }
 
+    /// Extends or shortens a lease to its new TTL.
+    async fn set_ttl(
+        &mut self,
+        lease: &mut Lease,
+        hold: &Hold,
+        known: &Knowledge,
+    ) -> Result<Updated, Rejection> {
+        if hold.outlasts(lease.ttl) {
+            return Box::pin(self.shorten(lease, hold, known)).await;
+        }
+
+        // The version lets the cluster store this TTL. The lease that was read is no longer, so it
+        // cannot get shorter.
+        self.caller.renew(lease, hold.version).await
+    }
+
     /// Shortens a lease. The client may have given up on this command and renewed the lease since,
     /// through any gateway.
     ///
@@ -153,14 +175,7 @@ impl Transaction<'_> {
             lease.name
         ));
 
-        let cached = self.grants.version(&lease.name, lease.token);
-        let cached = cached
-            .filter(|cached| hold.version.is_none_or(|current| current.number == cached.number));
-        let mut version = self.version_if_older(lease, cached, known).or(self.version_if_older(
-            lease,
-            hold.version,
-            known,
-        ));
+        let mut version = self.known_older_version(lease, hold, known);
         if version.is_none() && hold.version.is_some() {
             let Some(hold) = self.read_again(&lease.name, lease.token).await? else {
                 return Ok(Updated::Gone);
@@ -172,24 +187,52 @@ impl Transaction<'_> {
             }
         }
 
+        let updated = self.send_shorter_ttl(lease, version, known).await?;
+        if updated == Updated::Gone || !lease.needs_shortening() {
+            return Ok(updated);
+        }
+
+        // Remember the current lease version, so that the command succeeds when the client sends
+        // it again.
+        self.grants.note_renewal(lease);
+        Err(too_late)
+    }
+
+    /// Returns the cached lease version, or else the one that was read, if it predates the command.
+    fn known_older_version(
+        &self,
+        lease: &Lease,
+        hold: &Hold,
+        known: &Knowledge,
+    ) -> Option<IssuedVersion> {
+        let cached = self.grants.version(&lease.name, lease.token);
+        let cached = cached
+            .filter(|cached| hold.version.is_none_or(|current| current.number == cached.number));
+
+        let from_cache = self.version_if_older(lease, cached, known);
+        let from_read = self.version_if_older(lease, hold.version, known);
+        from_cache.or(from_read)
+    }
+
+    /// Renews the lease with its shorter TTL, which takes effect only with the current version.
+    async fn send_shorter_ttl(
+        &mut self,
+        lease: &mut Lease,
+        version: Option<IssuedVersion>,
+        known: &Knowledge,
+    ) -> Result<Updated, Rejection> {
         self.lock_order.begin_reduction();
         self.grants.note_shortening(&lease.name, Instant::now() + lease.ttl);
-        let mut updated = self.caller.renew(lease, version).await?;
+        let updated = self.caller.renew(lease, version).await?;
+
         // An older leader reports the version only in the response to a renewal.
         if updated == Updated::Done
             && lease.needs_shortening()
             && let Some(current) = self.version_if_older(lease, lease.version, known)
         {
-            updated = self.caller.renew(lease, Some(current)).await?;
+            return self.caller.renew(lease, Some(current)).await;
         }
-
-        if updated == Updated::Gone || !lease.needs_shortening() {
-            return Ok(updated);
-        }
-        // Remember the current lease version, so that the command succeeds when the client sends
-        // it again.
-        self.grants.note_renewal(lease);
-        Err(too_late)
+        Ok(updated)
     }
 
     /// Returns the version if it predates the command, or came with the grant to an earlier command
@@ -253,8 +296,6 @@ impl Transaction<'_> {
     fn age_cutoff(&self, known: &Knowledge) -> Instant {
         let tolerance = if self.origin.has_hung_up() { Duration::ZERO } else { TOLERANCE };
         let cutoff = self.arrived.earliest + tolerance;
-        known
-            .missed_release_at
-            .map_or(cutoff, |missed_release_at| cutoff.min(certainly_before(missed_release_at)))
+        known.missed_release_at.map_or(cutoff, |sent| cutoff.min(certainly_before(sent)))
     }
 }
