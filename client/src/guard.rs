@@ -194,7 +194,7 @@ impl LockGuard {
             if let Err(reason) = cell.observe() {
                 return reason;
             }
-            cell.over().cancelled().await;
+            cell.stop_token().cancelled().await;
             cell.observe().expect_err("the holder is signaled only when it must stop")
         }
     }
@@ -226,7 +226,7 @@ impl LockGuard {
         async move {
             tokio::select! {
                 () = cell.lease.until_at_risk() => {}
-                () = cell.over().cancelled() => { cell.apply(HoldEvent::StopObserved); }
+                () = cell.stop_token().cancelled() => { cell.apply(HoldEvent::StopObserved); }
             }
         }
     }
@@ -265,7 +265,7 @@ impl LockGuard {
     /// prefer [`run_blocking`](LockGuard::run_blocking).
     pub fn cancellation_token(&self) -> CancellationToken {
         self.cell.apply(HoldEvent::StopObserved);
-        self.watched_cell().over().child_token()
+        self.watched_cell().stop_token().child_token()
     }
 
     /// Runs `work` while the lock is held, checking the lease before every poll.
@@ -385,10 +385,10 @@ impl LockGuard {
     ) -> impl Future<Output = Result<(), Error>> + Send + 'static + use<> {
         let allowed = limits::ttl(ttl)
             .and_then(|()| self.check_held())
-            .and_then(|()| check_renewed(&self.cell));
+            .and_then(|()| check_renewable(&self.cell));
         let extended = self.update(allowed.map(|()| HoldUpdate::Extend(limits::whole_millis(ttl))));
         let cell = self.cell.clone();
-        async move { extended.await.and_then(|()| check_renewed(&cell)) }
+        async move { extended.await.and_then(|()| check_renewable(&cell)) }
     }
 
     /// Replaces the lock's metadata, as reported by [`Client::get`](crate::Client::get). Use this
@@ -641,7 +641,7 @@ impl LockGuard {
 }
 
 /// Fails if the lock is lost or revoked, because renewals cannot extend a revoked lock.
-fn check_renewed(cell: &GuardCell) -> Result<(), Error> {
+fn check_renewable(cell: &GuardCell) -> Result<(), Error> {
     cell.check()?;
     if cell.revocation().is_some() { Err(LostReason::Revoked.into()) } else { Ok(()) }
 }

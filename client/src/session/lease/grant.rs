@@ -138,8 +138,8 @@ impl GuardCell {
 
         // A forked child must not take the cancellation token's mutex.
         if effects.signal && !self.lease.is_inherited() {
-            // Pairs with the fence in `over`: either this call sees the cancellation token, or
-            // `over` sees the new state.
+            // Pairs with the fence in `stop_token`: either this call sees the cancellation token, or
+            // `stop_token` sees the new state.
             fence(Ordering::SeqCst);
             if let Some(over) = self.over.get() {
                 over.cancel();
@@ -149,7 +149,7 @@ impl GuardCell {
     }
 
     /// Returns a cancellation token that fires when the work must stop.
-    pub(crate) fn over(&self) -> &CancellationToken {
+    pub(crate) fn stop_token(&self) -> &CancellationToken {
         let over = self.over.get_or_init(CancellationToken::new);
         fence(Ordering::SeqCst);
         if self.hold().stop().is_some() {
