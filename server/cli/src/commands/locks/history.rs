@@ -80,8 +80,83 @@ pub struct Args {
     json: bool,
 }
 
+/// The holds to print, and every reason why others may be missing.
+struct Report {
+    /// The past holds, oldest first, and then the current holds.
+    holds: Vec<PastHold>,
+    limit_reached: bool,
+    /// The current holds could not be read, because there is no leader.
+    current_unknown: bool,
+    coverage: Coverage,
+    failed_servers: FailedServers,
+}
+
+/// How complete the combined history of the servers is.
+struct Coverage {
+    /// When the oldest history starts, in Unix milliseconds.
+    start_ms: i64,
+    /// The periods for which no server has history.
+    gaps: Vec<TimeSpan>,
+    /// Only lost and revoked holds are recorded.
+    only_lost: bool,
+    /// The number of holds that were not recorded because of high load.
+    left_out: u64,
+    /// The search timed out.
+    timed_out: bool,
+    /// The history file could not be read.
+    unreadable: bool,
+}
+
+/// The endpoints of the servers that could not contribute their history.
+#[derive(Default)]
+struct FailedServers {
+    unreachable: Vec<String>,
+    /// These responded, but could not read their history files.
+    damaged: Vec<String>,
+}
+
+/// Merges the past holds from all servers, adds the current holds, and prints them.
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
-    let request = HistoryRequest {
+    let request = build_request(&args);
+    let results = ask_each(&request, target).await;
+    let failed_servers = FailedServers::of(&results);
+    let responses = calls::successful_responses(results)?;
+
+    let limit = args.limit as usize;
+    let mut holds = merged(&responses, limit);
+    let coverage = Coverage::of(responses, &request);
+
+    // Reading the current holds needs a leader. Without one, still print the past holds, which
+    // matter most during an outage.
+    let no_leader = match add_current_holds(&mut holds, &args, target).await {
+        Ok(()) => None,
+        Err(failure @ Failure::NoLeader(_)) => Some(failure),
+        Err(failure) => return Err(failure),
+    };
+
+    let report = Report {
+        limit_reached: holds.len() >= limit,
+        current_unknown: no_leader.is_some(),
+        holds,
+        coverage,
+        failed_servers,
+    };
+    if args.json {
+        print::json(&report.to_json())?;
+    } else {
+        report.print_as_text(&args, &request)?;
+    }
+
+    match no_leader {
+        // Exit with an error afterwards, so that a script does not mistake the partial result for a
+        // complete one.
+        Some(failure) => Err(failure),
+        None => Ok(()),
+    }
+}
+
+fn build_request(args: &Args) -> HistoryRequest {
+    HistoryRequest {
         resource_id: args.resource.clone().unwrap_or_default(),
         prefix: args.prefix.clone(),
         holder: args.holder.clone(),
@@ -90,159 +165,192 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         until_ms: args.at.map_or(0, |at| at.max(1)),
         most: args.limit,
         only_lost: false,
-    };
+    }
+}
 
-    let results = ask_each(&request, target).await;
-    let unreachable_servers: Vec<String> = results
-        .iter()
-        .filter(|(_, response)| response.is_err())
-        .map(|(name, _)| name.clone())
-        .collect();
-    let is_unreadable = |response: &Result<HistoryResponse, Failure>| {
-        response.as_ref().is_ok_and(|response| response.unreadable)
-    };
-    let damaged_servers: Vec<String> = results
-        .iter()
-        .filter(|(_, response)| is_unreadable(response))
-        .map(|(name, _)| name.clone())
-        .collect();
-
-    let responses = calls::successful_responses(results)?;
-    let mut holds = merged(&responses, args.limit as usize);
-    let responses = most_complete(responses);
-    let timed_out = responses.iter().all(|response| response.timed_out);
-    let unreadable = responses.iter().all(|response| response.unreadable);
-
+/// Appends the current holds to the past `holds`, and drops the oldest if they exceed --limit.
+/// Leaves `holds` unchanged on failure.
+async fn add_current_holds(
+    holds: &mut Vec<PastHold>,
+    args: &Args,
+    target: &Target,
+) -> Result<(), Failure> {
     // Past and current holds share --limit. If the user named a lock, its current holds take
     // priority. Otherwise current holds get only the room that the past holds leave.
     let limit = args.limit as usize;
     let room = if args.resource.is_some() { limit } else { limit - holds.len() };
-    // Reading the current holds needs a leader. Without one, still print the past holds, which
-    // matter most during an outage.
-    let (current, outcome) = match current_holds(&args, room, target).await {
-        // Exit with an error afterwards, so that a script does not mistake the partial result for a
-        // complete one.
-        Err(failure @ Failure::NoLeader(_)) => (Vec::new(), Err(failure)),
-        current => (current?, Ok(())),
-    };
-    let current_unknown = outcome.is_err();
+    let current = current_holds(args, room, target).await?;
 
     let excess = (holds.len() + current.len()).saturating_sub(limit);
     holds.drain(..excess);
     holds.extend(current);
-    let limit_reached = holds.len() >= limit;
+    Ok(())
+}
 
-    let gaps = unseen(&responses, request.since_ms, request.until_ms);
-    let history_start_ms =
-        responses.iter().map(|response| response.reaches_back_ms).min().unwrap_or_default();
-    let only_lost = responses.iter().all(|response| response.only_lost);
-    let left_out: u64 =
-        responses.iter().map(|response| response.left_out).min().unwrap_or_default();
-
-    if args.json {
-        let holds: Vec<Value> = holds.iter().map(|hold| json::as_json("PastHold", hold)).collect();
-        let gaps: Vec<Value> = gaps.iter().map(|span| json::as_json("TimeSpan", span)).collect();
-        print::json(&json!({
-            "holds": holds,
-            "reaches_back_ms": history_start_ms,
-            "only_lost": only_lost,
-            "left_out": left_out,
-            "unseen": gaps,
-            "current_unknown": current_unknown,
-            "timed_out": timed_out,
-            "unreadable": unreadable,
-            "limit_reached": limit_reached,
-        }))?;
-        return outcome;
-    }
-
-    match holds.is_empty() {
-        true if request.until_ms != 0 && request.until_ms < history_start_ms => {
-            print::line("Unknown: these servers' history does not go back that far")?
-        }
-        true if unreadable || timed_out => {
-            print::line("Unknown: the history could not be searched completely")?
-        }
-        // A hold is recorded only when it ends. One that was active at the requested time is
-        // missing if it ended in a later gap.
-        true if args.at.is_some() && !gaps.is_empty() => {
-            print::line("Unknown: these servers' history has a gap at that time or later")?
-        }
-        true if current_unknown => {
-            print::line("No matching past grants in these servers' history")?
-        }
-        true => print::line("No matching grants in these servers' history")?,
-        false => {
-            let is_single_lock = args.resource.is_some();
-            let rows = holds.iter().map(row);
-            match is_single_lock {
-                true => print::table(
-                    ["FROM (UTC)", "TO", "HELD", "HOLDER", "WAITED", "ENDED"],
-                    rows.map(|[_, rest @ ..]| rest),
-                )?,
-                false => print::table(
-                    ["NAME", "FROM (UTC)", "TO", "HELD", "HOLDER", "WAITED", "ENDED"],
-                    rows,
-                )?,
+impl FailedServers {
+    fn of(results: &[(String, Result<HistoryResponse, Failure>)]) -> FailedServers {
+        let mut failed = FailedServers::default();
+        for (endpoint, result) in results {
+            match result {
+                Err(_) => failed.unreachable.push(endpoint.clone()),
+                Ok(response) if response.unreadable => failed.damaged.push(endpoint.clone()),
+                Ok(_) => {}
             }
         }
+        failed
     }
+}
 
-    print::line("")?;
-    if limit_reached {
-        print::line(format_args!(
-            "Showing only {} grants, so others may be missing. Raise --limit, or narrow the search with NAME, --holder, --since or --at.",
-            args.limit
-        ))?;
-    }
-    if current_unknown {
-        print::line(
-            "Current grants are not shown, and recent ones may be missing, because there is no leader.",
-        )?;
-    }
-    if holds.iter().any(|hold| hold.start_estimated || hold.end_estimated) {
-        print::line("~ marks an estimate: the real time may be earlier.")?;
-    }
-
-    if timed_out {
-        print::line(
-            "The search timed out, so grants may be missing. Narrow it with NAME, --prefix, --since or --at.",
-        )?;
-    }
-    if !damaged_servers.is_empty() {
-        let servers = damaged_servers.join(", ");
-        print::line(format_args!(
-            "Failed to read the history file on {servers}. See the server log."
-        ))?;
-    }
-    if unreadable {
-        print::line("Only recently lost and revoked grants are shown.")?;
-    } else if only_lost {
-        print::line(
-            "Only lost and revoked grants are recorded. To record all grants, use `raftlock serve --history 256MiB`.",
-        )?;
-    }
-
-    print::line(format_args!("History starts at {}.", format_utc(history_start_ms)))?;
-    if left_out > 0 {
-        print::line(format_args!(
-            "{left_out} grants were not recorded because of high load, most of them shorter than a second."
-        ))?;
-    }
-    if !timed_out {
-        for span in &gaps {
-            print::line(format_args!(
-                "None of these servers has history from {} to {}.",
-                format_utc(span.from_ms),
-                format_utc(span.to_ms)
-            ))?;
+impl Coverage {
+    fn of(responses: Vec<HistoryResponse>, request: &HistoryRequest) -> Coverage {
+        let best = most_complete(responses);
+        Coverage {
+            start_ms: best
+                .iter()
+                .map(|response| response.reaches_back_ms)
+                .min()
+                .unwrap_or_default(),
+            gaps: unseen(&best, request.since_ms, request.until_ms),
+            only_lost: best.iter().all(|response| response.only_lost),
+            left_out: best.iter().map(|response| response.left_out).min().unwrap_or_default(),
+            timed_out: best.iter().all(|response| response.timed_out),
+            unreadable: best.iter().all(|response| response.unreadable),
         }
     }
-    if !unreachable_servers.is_empty() {
-        print::line(format_args!("No response from {}.", unreachable_servers.join(", ")))?;
+}
+
+impl Report {
+    fn to_json(&self) -> Value {
+        let Report { holds, coverage, .. } = self;
+        let holds: Vec<Value> = holds.iter().map(|hold| json::as_json("PastHold", hold)).collect();
+        let gaps: Vec<Value> =
+            coverage.gaps.iter().map(|span| json::as_json("TimeSpan", span)).collect();
+
+        json!({
+            "holds": holds,
+            "reaches_back_ms": coverage.start_ms,
+            "only_lost": coverage.only_lost,
+            "left_out": coverage.left_out,
+            "unseen": gaps,
+            "current_unknown": self.current_unknown,
+            "timed_out": coverage.timed_out,
+            "unreadable": coverage.unreadable,
+            "limit_reached": self.limit_reached,
+        })
     }
 
-    outcome
+    /// Prints the holds, or why there are none, and then the notes that qualify the result.
+    fn print_as_text(&self, args: &Args, request: &HistoryRequest) -> Result<(), Failure> {
+        if self.holds.is_empty() {
+            print::line(self.why_empty(args, request))?;
+        } else {
+            self.print_table(args)?;
+        }
+
+        print::line("")?;
+        self.print_notes_on_holds(args)?;
+        self.print_notes_on_search()?;
+        self.print_notes_on_coverage()
+    }
+
+    /// Distinguishes a lock that nobody held from one whose history is unknown.
+    fn why_empty(&self, args: &Args, request: &HistoryRequest) -> &'static str {
+        let coverage = &self.coverage;
+        if request.until_ms != 0 && request.until_ms < coverage.start_ms {
+            "Unknown: these servers' history does not go back that far"
+        } else if coverage.unreadable || coverage.timed_out {
+            "Unknown: the history could not be searched completely"
+        } else if args.at.is_some() && !coverage.gaps.is_empty() {
+            // A hold is recorded only when it ends. One that was active at the requested time is
+            // missing if it ended in a later gap.
+            "Unknown: these servers' history has a gap at that time or later"
+        } else if self.current_unknown {
+            "No matching past grants in these servers' history"
+        } else {
+            "No matching grants in these servers' history"
+        }
+    }
+
+    /// Omits the NAME column if the user named a lock.
+    fn print_table(&self, args: &Args) -> Result<(), Failure> {
+        let rows = self.holds.iter().map(row);
+        if args.resource.is_some() {
+            let rows = rows.map(|[_name, rest @ ..]| rest);
+            print::table(["FROM (UTC)", "TO", "HELD", "HOLDER", "WAITED", "ENDED"], rows)
+        } else {
+            print::table(["NAME", "FROM (UTC)", "TO", "HELD", "HOLDER", "WAITED", "ENDED"], rows)
+        }
+    }
+
+    /// Says which holds the table omits, and explains its estimated times.
+    fn print_notes_on_holds(&self, args: &Args) -> Result<(), Failure> {
+        if self.limit_reached {
+            print::line(format_args!(
+                "Showing only {} grants, so others may be missing. Raise --limit, or narrow the search with NAME, --holder, --since or --at.",
+                args.limit
+            ))?;
+        }
+        if self.current_unknown {
+            print::line(
+                "Current grants are not shown, and recent ones may be missing, because there is no leader.",
+            )?;
+        }
+        if self.holds.iter().any(|hold| hold.start_estimated || hold.end_estimated) {
+            print::line("~ marks an estimate: the real time may be earlier.")?;
+        }
+        Ok(())
+    }
+
+    /// Says why the servers could not search a complete history.
+    fn print_notes_on_search(&self) -> Result<(), Failure> {
+        if self.coverage.timed_out {
+            print::line(
+                "The search timed out, so grants may be missing. Narrow it with NAME, --prefix, --since or --at.",
+            )?;
+        }
+        if !self.failed_servers.damaged.is_empty() {
+            let servers = self.failed_servers.damaged.join(", ");
+            print::line(format_args!(
+                "Failed to read the history file on {servers}. See the server log."
+            ))?;
+        }
+
+        if self.coverage.unreadable {
+            print::line("Only recently lost and revoked grants are shown.")?;
+        } else if self.coverage.only_lost {
+            print::line(
+                "Only lost and revoked grants are recorded. To record all grants, use `raftlock serve --history 256MiB`.",
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Says when the history starts, what it lacks since then, and which servers did not respond.
+    fn print_notes_on_coverage(&self) -> Result<(), Failure> {
+        let Coverage { start_ms, left_out, .. } = self.coverage;
+        print::line(format_args!("History starts at {}.", format_utc(start_ms)))?;
+        if left_out > 0 {
+            print::line(format_args!(
+                "{left_out} grants were not recorded because of high load, most of them shorter than a second."
+            ))?;
+        }
+
+        if !self.coverage.timed_out {
+            for span in &self.coverage.gaps {
+                print::line(format_args!(
+                    "None of these servers has history from {} to {}.",
+                    format_utc(span.from_ms),
+                    format_utc(span.to_ms)
+                ))?;
+            }
+        }
+
+        let unreachable_servers = &self.failed_servers.unreachable;
+        if !unreachable_servers.is_empty() {
+            print::line(format_args!("No response from {}.", unreachable_servers.join(", ")))?;
+        }
+        Ok(())
+    }
 }
 
 /// Requests the history from each server.
