@@ -1,7 +1,7 @@
 //! `raftlock list [PREFIX]`: lists the locks that are held or have waiters.
 
 use std::cmp::Reverse;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raftlock_proto::v1::{ListLocksRequest, ListLocksResponse, LockSummary};
@@ -74,93 +74,149 @@ enum Source {
     Stopped(StoppedServer),
 }
 
-/// Requests the locks page by page, and prints each page when it arrives.
+/// How the locks are printed.
+enum Output {
+    Table(Rows<{ HEADINGS.len() }>),
+    WaitingTable(Rows<{ WAITING_HEADINGS.len() }>),
+    Json(JsonArray),
+}
+
+/// Lists the locks of the cluster, or of a stopped server.
 pub async fn execute(mut args: Args, target: Result<Target, Failure>) -> Result<(), Failure> {
     args.prefix = args.prefix_flag.take().unwrap_or(args.prefix);
 
     let source = match &args.stopped {
         Some(dir) => {
-            let server = StoppedServer::read(dir).await?;
-            if !server.has_cluster_data() {
-                print::aside(format_args!(
-                    "warning: {} contains no cluster data; use another server's directory",
-                    dir.display()
-                ));
-            }
-
+            let server = read_stopped_server(dir).await?;
             if args.commands {
-                // Honor only an explicit --json. A user who has RAFTLOCK_JSON set still expects
-                // `--commands > FILE` to write a shell script.
-                return match env::source("json").as_deref() {
-                    Some("--json") => server.print_commands_as_json(&args.prefix),
-                    _ => server.print_commands(&args.prefix),
-                };
+                return print_restore_commands(&server, &args.prefix);
             }
             Source::Stopped(server)
         }
         None => Source::Servers(Box::new(target?)),
     };
 
-    // Only one of these is used, depending on the flags.
-    let mut table = Rows::new(HEADINGS);
-    let mut waiting_table = Rows::new(WAITING_HEADINGS);
-    let mut json_array = JsonArray::default();
-
-    let mut remaining = args.limit.unwrap_or(u64::MAX);
-    let mut has_printed = false;
-
-    let Args { prefix, waiting, holder, .. } = args;
-    let mut request =
-        ListLocksRequest { prefix, waited_for: waiting, holder, ..Default::default() };
-    loop {
-        request.page_size = u32::try_from(remaining).unwrap_or(PAGE_SIZE).min(PAGE_SIZE);
-        let page = match &source {
-            Source::Servers(target) if waiting => {
-                longest_queues(request.clone(), remaining, target).await?
-            }
-            Source::Servers(target) => page(&request, target).await?,
-            Source::Stopped(server) => server.page(&request),
-        };
-
-        let locks = page.locks.iter().take(usize::try_from(remaining).unwrap_or(usize::MAX));
-        remaining -= locks.len() as u64;
-        if locks.len() > 0 {
-            has_printed = true;
-        }
-        let reader = match args.json {
-            true => json_array.print(locks.map(|lock| json::as_json("LockSummary", lock)))?,
-            false if locks.len() > 0 && waiting => waiting_table.print(locks.map(waiting_row))?,
-            false if locks.len() > 0 => table.print(locks.map(row))?,
-            false => Reader::IsThere,
-        };
-
-        request.page_token = page.next_page_token;
-        if request.page_token.is_empty() || remaining == 0 || reader == Reader::HasLeft {
-            break;
-        }
-    }
+    let mut output = Output::new(&args);
+    let has_printed = print_pages(&source, &args, &mut output).await?;
 
     if let Source::Stopped(server) = &source
         && server.has_cluster_data()
     {
         server.explain();
     }
-    if !has_printed && request.prefix.contains('*') {
+    if !has_printed && args.prefix.contains('*') {
         print::aside(
             "note: PREFIX is not a pattern, so `*` is matched literally; pass only the start of the lock name",
         );
     }
 
-    match (args.json, has_printed) {
-        (true, _) => json_array.end(),
-        (false, true) => Ok(()),
-        (false, false) if waiting => print::line("No matching locks have waiters"),
-        (false, false) if !request.holder.is_empty() => print::line(format_args!(
+    match output {
+        Output::Json(array) => array.end(),
+        _ if has_printed => Ok(()),
+        _ => print_no_match(&args),
+    }
+}
+
+/// Reads a stopped server's data directory, and warns if it has no cluster data.
+async fn read_stopped_server(dir: &Path) -> Result<StoppedServer, Failure> {
+    let server = StoppedServer::read(dir).await?;
+    if !server.has_cluster_data() {
+        print::aside(format_args!(
+            "warning: {} contains no cluster data; use another server's directory",
+            dir.display()
+        ));
+    }
+    Ok(server)
+}
+
+fn print_restore_commands(server: &StoppedServer, prefix: &str) -> Result<(), Failure> {
+    // Honor only an explicit --json. A user who has RAFTLOCK_JSON set still expects
+    // `--commands > FILE` to write a shell script.
+    match env::source("json").as_deref() {
+        Some("--json") => server.print_commands_as_json(prefix),
+        _ => server.print_commands(prefix),
+    }
+}
+
+/// Requests the locks page by page, and prints each page when it arrives. Returns whether it has
+/// printed any lock.
+async fn print_pages(source: &Source, args: &Args, output: &mut Output) -> Result<bool, Failure> {
+    let mut request = ListLocksRequest {
+        prefix: args.prefix.clone(),
+        waited_for: args.waiting,
+        holder: args.holder.clone(),
+        ..Default::default()
+    };
+    let mut remaining = args.limit.unwrap_or(u64::MAX);
+    let mut has_printed = false;
+
+    loop {
+        request.page_size = u32::try_from(remaining).unwrap_or(PAGE_SIZE).min(PAGE_SIZE);
+        let mut page = match source {
+            Source::Servers(target) if args.waiting => {
+                longest_queues(request.clone(), remaining, target).await?
+            }
+            Source::Servers(target) => page(&request, target).await?,
+            Source::Stopped(server) => server.page(&request),
+        };
+
+        page.locks.truncate(usize::try_from(remaining).unwrap_or(usize::MAX));
+        remaining -= page.locks.len() as u64;
+
+        let reader = output.print(&page.locks)?;
+        if !page.locks.is_empty() {
+            has_printed = true;
+        }
+
+        request.page_token = page.next_page_token;
+        if request.page_token.is_empty() || remaining == 0 || reader == Reader::HasLeft {
+            return Ok(has_printed);
+        }
+    }
+}
+
+/// Says that no lock matches, and names the filter.
+fn print_no_match(args: &Args) -> Result<(), Failure> {
+    if args.waiting {
+        print::line("No matching locks have waiters")
+    } else if !args.holder.is_empty() {
+        print::line(format_args!(
             "No matching locks have a holder whose name starts with {}",
-            request.holder
-        )),
-        (false, false) if request.prefix.is_empty() => print::line("No locks"),
-        (false, false) => print::line(format_args!("No locks with prefix {}", request.prefix)),
+            args.holder
+        ))
+    } else if args.prefix.is_empty() {
+        print::line("No locks")
+    } else {
+        print::line(format_args!("No locks with prefix {}", args.prefix))
+    }
+}
+
+impl Output {
+    fn new(args: &Args) -> Output {
+        if args.json {
+            Output::Json(JsonArray::default())
+        } else if args.waiting {
+            Output::WaitingTable(Rows::new(WAITING_HEADINGS))
+        } else {
+            Output::Table(Rows::new(HEADINGS))
+        }
+    }
+
+    /// Prints the next locks, and returns whether stdout still has a reader.
+    fn print(&mut self, locks: &[LockSummary]) -> Result<Reader, Failure> {
+        // A table would print its headings even without rows.
+        if locks.is_empty() {
+            return Ok(Reader::IsThere);
+        }
+
+        let locks = locks.iter();
+        match self {
+            Output::Table(table) => table.print(locks.map(row)),
+            Output::WaitingTable(table) => table.print(locks.map(waiting_row)),
+            Output::Json(array) => {
+                array.print(locks.map(|lock| json::as_json("LockSummary", lock)))
+            }
+        }
     }
 }
 
