@@ -8,8 +8,8 @@
 //!
 //! The client starts with one endpoint. If no stream is open after [`HEAD_START`], it tries the
 //! next endpoint in parallel, so a black-holed address or a frozen server adds at most that delay.
-//! An attempt that outlasts its allotted time (at most a second, normally) is *overdue*. It counts as
-//! failed but keeps running, so a slow handshake can still complete.
+//! An attempt that takes too long (normally a second at most) is *overdue*. It counts as failed
+//! but keeps running, so a slow handshake can still complete.
 //!
 //! A server that fails a health check is *suspect* (`probe.rs`). The client then tries all
 //! endpoints while it keeps using the current stream. The suspect address is also tried, last,
@@ -115,7 +115,7 @@ struct ConnectAttempt {
     started: Instant,
     /// How long after `started` the attempt becomes overdue, or `None` once it is overdue.
     overdue_after: Option<Duration>,
-    /// The original `overdue_after`, if it was extended because the client is idle (see `spread.rs`).
+    /// The original `overdue_after`, if it was extended for an idle client (see `spread.rs`).
     before_extension: Option<Duration>,
     _task: AbortOnDropHandle<()>,
 }
@@ -124,6 +124,17 @@ impl ConnectAttempt {
     fn overdue_at(&self) -> Option<Instant> {
         Some(self.started + self.overdue_after?)
     }
+}
+
+/// The time limits of a connection attempt, counted from its start.
+struct AttemptLimits {
+    /// When the next endpoint is tried in parallel.
+    dial_next_after: Duration,
+    /// When the attempt counts as failed, although it keeps running.
+    overdue_after: Duration,
+    /// The value that `cancel_extensions` restores once the client is no longer idle.
+    before_extension: Option<Duration>,
+    abort_after: Duration,
 }
 
 pub(super) struct ServerStreams {
@@ -319,54 +330,79 @@ impl ServerStreams {
         need.sessions && self.endpoints.len() > 1 && is_served
     }
 
+    /// Starts connecting to the next endpoint, if one is available.
     fn start_attempt(&mut self, need: Need) {
         let leader_to_try = self.current.as_mut().and_then(|stream| stream.leader_to_try.take());
         let is_optional = leader_to_try.is_some();
-        let avoid = self.endpoint_to_avoid();
-        let chosen = leader_to_try
-            .or_else(|| self.endpoints.choose(avoid.as_deref(), self.standby.address()));
+        let chosen = leader_to_try.or_else(|| self.choose_endpoint());
         self.look_up_names();
         let Some(target) = chosen else { return };
 
-        let conn = self.standby.take(&target);
+        let standby = self.standby.take(&target);
         // If the standby connection was just taken, a replacement would be dialed right away, as
         // long as the old stream is still open. Postpone that handshake, so that it does not
         // compete with the failover.
         self.standby.postpone(need.now, self.spread, &mut self.random);
 
-        let slack = need.slack.min(if conn.is_some() { STANDBY_SLACK_MAX } else { DIAL_LIMIT });
-        let before_extension = (slack > HEAD_START).then(|| self.overdue_after(need));
-        let overdue_after = self.overdue_after(need).max(slack);
-        let limit = self.connect_timeout.max(DIAL_LIMIT).max(slack);
-        self.next_try = Some(need.now + overdue_after.min(HEAD_START.max(slack)));
+        let limits = self.attempt_limits(need, standby.is_some());
+        self.next_try = Some(need.now + limits.dial_next_after);
 
         self.endpoints.set_dialing(&target, true);
         let id = self.next_id();
-        let connector = self.connector.clone();
-        let to = target.clone();
-        let task = self.spawn(async move {
-            let opening = async {
-                let conn = match conn {
-                    Some(conn) => connector.refresh_token(conn, &to).await,
-                    None => connector.connect(&to).await?,
-                };
-                transport::open(conn).await.map(Box::new)
-            };
-            let result = timeout(limit, opening)
-                .await
-                .unwrap_or_else(|_| Err(ServerFailure::silence(limit)));
-            KeeperEvent::Connected { attempt: id, result }
-        });
-
+        let task = self.spawn_attempt(id, target.clone(), standby, limits.abort_after);
         self.attempts.push(ConnectAttempt {
             id,
             target,
             is_optional,
             started: need.now,
-            overdue_after: Some(overdue_after),
-            before_extension,
+            overdue_after: Some(limits.overdue_after),
+            before_extension: limits.before_extension,
             _task: task,
         });
+    }
+
+    fn choose_endpoint(&mut self) -> Option<ConnectTarget> {
+        let avoid = self.endpoint_to_avoid();
+        self.endpoints.choose(avoid.as_deref(), self.standby.address())
+    }
+
+    fn attempt_limits(&self, need: Need, uses_standby: bool) -> AttemptLimits {
+        // An idle client can afford to wait for a busy server, so each limit is at least this long.
+        let idle_wait_max = if uses_standby { STANDBY_SLACK_MAX } else { DIAL_LIMIT };
+        let idle_wait = need.slack.min(idle_wait_max);
+
+        let usual_overdue_after = self.overdue_after(need);
+        let overdue_after = usual_overdue_after.max(idle_wait);
+        AttemptLimits {
+            dial_next_after: HEAD_START.max(idle_wait).min(overdue_after),
+            overdue_after,
+            before_extension: (idle_wait > HEAD_START).then_some(usual_overdue_after),
+            abort_after: self.connect_timeout.max(DIAL_LIMIT).max(idle_wait),
+        }
+    }
+
+    /// Starts the task that opens a stream: on the `standby` connection, or else on a new one.
+    fn spawn_attempt(
+        &self,
+        id: u64,
+        target: ConnectTarget,
+        standby: Option<Conn>,
+        abort_after: Duration,
+    ) -> AbortOnDropHandle<()> {
+        let connector = self.connector.clone();
+        self.spawn(async move {
+            let opening = async {
+                let conn = match standby {
+                    Some(conn) => connector.refresh_token(conn, &target).await,
+                    None => connector.connect(&target).await?,
+                };
+                transport::open(conn).await.map(Box::new)
+            };
+            let result = timeout(abort_after, opening)
+                .await
+                .unwrap_or_else(|_| Err(ServerFailure::silence(abort_after)));
+            KeeperEvent::Connected { attempt: id, result }
+        })
     }
 
     pub(super) fn has_extended_attempt(&self) -> bool {
