@@ -380,15 +380,7 @@ impl Keeper {
         self.renew_due_sessions(now);
         self.queue_operations(now);
         self.send_reads(now);
-
-        self.skip_probe_if_idle(now);
-        self.streams.probe_if_due(now.at, || self.calls.values().any(Call::is_pending));
-        if self.replacement_due_at().is_some_and(|at| at <= now.at) {
-            self.streams.start_replacement(now.at);
-        }
-        if self.streams.wakes_at(self.need_of_stream(now)).is_some_and(|at| at <= now.at) {
-            self.streams.start_due_attempts(self.need(now));
-        }
+        self.check_health_and_connect(now);
         self.streams.flush(now.at);
 
         for (endpoint, reason) in self.streams.failovers.drain(..) {
@@ -396,6 +388,19 @@ impl Keeper {
         }
         self.log_outage(now);
         self.sessions.put_to_sleep(now);
+    }
+
+    /// Starts the health check and the connection attempts that are due.
+    fn check_health_and_connect(&mut self, now: Now) {
+        self.skip_probe_if_idle(now);
+        self.streams.probe_if_due(now.at, || self.calls.values().any(Call::is_pending));
+
+        if self.replacement_due_at().is_some_and(|at| at <= now.at) {
+            self.streams.start_replacement(now.at);
+        }
+        if self.streams.wakes_at(self.need_of_stream(now)).is_some_and(|at| at <= now.at) {
+            self.streams.start_due_attempts(self.need(now));
+        }
     }
 
     /// Expires the sessions, and the individual locks, whose local deadlines have passed. Needs
@@ -510,22 +515,19 @@ impl Keeper {
 
         for (ttl, sessions) in due {
             for sessions in sessions.chunks(RENEWED_TOGETHER) {
-                let count = sessions.len();
-                log!(
-                    self.reporter.log,
-                    TRACE,
-                    [],
-                    number = number.0,
-                    sessions = count,
-                    "renewal queued"
-                );
-                self.streams.push(Op::Renew(v1::RenewSessions {
-                    sessions: sessions.to_vec(),
-                    number: number.0,
-                    ttl_ms: ttl.map_or(0, millis),
-                }));
+                self.push_renewal(number, ttl, sessions);
             }
         }
+    }
+
+    fn push_renewal(&mut self, number: Number, ttl: Option<Duration>, sessions: &[u64]) {
+        let count = sessions.len();
+        log!(self.reporter.log, TRACE, [], number = number.0, sessions = count, "renewal queued");
+        self.streams.push(Op::Renew(v1::RenewSessions {
+            sessions: sessions.to_vec(),
+            number: number.0,
+            ttl_ms: ttl.map_or(0, millis),
+        }));
     }
 
     /// Queues the opens and resumes that are due, and the operations of attached sessions.
@@ -582,27 +584,10 @@ impl Keeper {
                 self.sessions.iter_mut().for_each(|session| session.endpoints = endpoints);
             }
             KeeperEvent::Connected { attempt, result } => {
-                if self.streams.on_attempt_completed(attempt, result, self.need(now)) {
-                    self.paused_until = None;
-                    self.detach_all();
-                    self.resend_reads();
-                    self.complete_connect_calls();
-                } else if self.streams.is_rejected_everywhere() {
-                    self.fail_waiting_calls(now);
-                } else {
-                    self.pause_if_idle(now);
-                }
+                self.on_attempt_completed(now, attempt, result)
             }
             KeeperEvent::Received { stream, result: Ok(events) } => {
-                self.new_responses = events.len();
-                if let Some(probe) = self.streams.probe_of(stream) {
-                    probe.on_response(now.at);
-                }
-
-                let mut effects = Vec::new();
-                for event in events {
-                    self.on_server_event(now, stream, event, &mut effects);
-                }
+                self.on_message(now, stream, events)
             }
             KeeperEvent::Received { stream, result: Err(failure) } => {
                 if self.streams.on_stream_closed(stream, failure, self.need(now)) {
@@ -618,16 +603,44 @@ impl Keeper {
                 self.streams.standby.on_ready(id, target, conn)
             }
             KeeperEvent::StandbyGone { id } => {
-                self.streams.standby.on_gone(
-                    id,
-                    now.at,
-                    self.streams.spread,
-                    &mut self.streams.random,
-                );
+                let streams = &mut self.streams;
+                streams.standby.on_gone(id, now.at, streams.spread, &mut streams.random);
             }
             KeeperEvent::ReadResult { stream, request, result } => {
                 self.on_read_completed(now, stream, request, result)
             }
+        }
+    }
+
+    fn on_attempt_completed(
+        &mut self,
+        now: Now,
+        attempt: u64,
+        result: Result<Box<AcceptedStream>, ServerFailure>,
+    ) {
+        let has_new_stream = self.streams.on_attempt_completed(attempt, result, self.need(now));
+        if has_new_stream {
+            self.paused_until = None;
+            self.detach_all();
+            self.resend_reads();
+            self.complete_connect_calls();
+        } else if self.streams.is_rejected_everywhere() {
+            self.fail_waiting_calls(now);
+        } else {
+            self.pause_if_idle(now);
+        }
+    }
+
+    /// Handles a message from a server, which can carry many events.
+    fn on_message(&mut self, now: Now, stream: Attachment, events: Vec<ServerEvent>) {
+        self.new_responses = events.len();
+        if let Some(probe) = self.streams.probe_of(stream) {
+            probe.on_response(now.at);
+        }
+
+        let mut effects = Vec::new();
+        for event in events {
+            self.on_server_event(now, stream, event, &mut effects);
         }
     }
 
@@ -676,6 +689,8 @@ impl Keeper {
                 self.resume_all();
                 self.complete_connect_calls();
             }
+
+            // The remaining events count only on the current stream.
             _ if self.streams.current.as_ref().is_none_or(|current| current.id != stream) => {}
 
             ServerEvent::Opened { key, session, number } => {
@@ -731,22 +746,34 @@ impl Keeper {
     /// Handles an open, resume or renewal that the cluster rejected because it is busy or at a
     /// limit. The stream still works.
     fn on_rejected(&mut self, now: Now, key: Key, session: SessionId, error: OpError) {
+        // Only an open or a resume has a key.
         if let Some(slot) = self.by_key.remove(&key) {
-            let is_new = self.session(slot).id().is_none();
-            if is_new && !error.is_transient() && error.retry_after.is_none() {
-                self.end_session(slot, Err(error));
-            } else {
-                self.session(slot).on_attach_rejected(now, &error);
-            }
+            self.on_attach_rejected(now, slot, error);
         } else if let Some(&slot) = self.by_id.get(&session) {
-            if error.is_not_attached() {
-                self.session(slot).schedule_resume(now);
-            } else {
-                for request in self.session(slot).on_renewal_rejected(now, &error) {
-                    // The cluster does not allow the new TTL. The lock stays held with the old one.
-                    self.respond(request, Err(error.clone().into()));
-                }
-            }
+            self.on_renewal_rejected(now, slot, error);
+        }
+    }
+
+    fn on_attach_rejected(&mut self, now: Now, slot: Slot, error: OpError) {
+        let is_open_request = self.session(slot).id().is_none();
+        let is_final = !error.is_transient() && error.retry_after.is_none();
+        if is_open_request && is_final {
+            self.end_session(slot, Err(error));
+        } else {
+            self.session(slot).on_attach_rejected(now, &error);
+        }
+    }
+
+    fn on_renewal_rejected(&mut self, now: Now, slot: Slot, error: OpError) {
+        if error.is_not_attached() {
+            // The response to the resume shows that the renewal is missing, so it is sent again.
+            return self.session(slot).schedule_resume(now);
+        }
+
+        let failed_extends = self.session(slot).on_renewal_rejected(now, &error);
+        for request in failed_extends {
+            // The cluster does not allow the new TTL. The lock stays held with the old one.
+            self.respond(request, Err(error.clone().into()));
         }
     }
 }

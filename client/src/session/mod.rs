@@ -545,8 +545,8 @@ impl ClientSession {
         self.tickets.revoke(ticket, LockEnd { held_until, free_at })
     }
 
-    /// Handles a rejected renewal. If a new TTL is not allowed, restores the last accepted TTL and
-    /// returns the calls to fail.
+    /// Handles a rejected renewal, by moving `renew_at` so that the keeper sends another. If a new
+    /// TTL is not allowed, restores the last accepted TTL and returns the `extend` calls to fail.
     pub(crate) fn on_renewal_rejected(&mut self, now: Now, error: &OpError) -> Vec<CallId> {
         if self.is_closing() {
             self.on_close_rejected(now, error);
