@@ -18,7 +18,7 @@
 //! ticket 3, so the cluster never received it, and the client resends it. A grant that the client
 //! first learns of in a resume is also confirmed by resending.
 //!
-//! There is no I/O here: `mod.rs` tracks the stream, passes in times and responses, and gets
+//! There is no I/O here: `ClientSession` tracks the stream, passes in times and responses, and gets
 //! back operations and effects.
 //!
 //! - `acked` is the lowest ticket that has had no response, not even "queued". The cluster may
@@ -31,6 +31,7 @@
 mod effect;
 mod expiry;
 mod metadata;
+mod outcome;
 mod rate_limited;
 mod unacked;
 
@@ -45,10 +46,9 @@ use tokio::time::Instant;
 use crate::error::LostReason;
 use crate::info::FencingToken;
 use crate::net::wire::{
-    LockArguments, Number, OpError, Resumed, SessionId, Ticket, TicketResponse, UnconfirmedGrant,
-    WaitLimit, millis,
+    LockArguments, Number, OpError, Resumed, SessionId, Ticket, WaitLimit, millis,
 };
-use crate::session::lease::{BootTime, Lease, Now};
+use crate::session::lease::BootTime;
 pub(crate) use effect::{Effect, Effects};
 pub(crate) use expiry::LockEnd;
 use metadata::MetadataUpdate;
@@ -65,9 +65,6 @@ pub(crate) const WINDOW: u64 = 65_536;
 
 /// The delay before retrying a rejected operation, unless the response specifies a delay.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
-
-/// The pause doubles each time an overloaded leader rejects the same acquire, up to 800 ms.
-const BUSY_DOUBLINGS_MAX: u32 = 3;
 
 /// How long to wait for an operation's response before resuming the session. A response normally
 /// takes just one commit. The default connect timeout of five seconds then still leaves time for
@@ -131,6 +128,13 @@ struct PendingTicket {
 }
 
 impl PendingTicket {
+    /// Reports `effect` to the ticket's caller, if it still has one.
+    fn report(&self, effect: Effect, effects: &mut Effects) {
+        if let Some(request) = self.request {
+            effects.push((request, effect));
+        }
+    }
+
     /// The result of a release whose lock is gone for an unknown reason. If the lock was revoked
     /// first, no done mark was set. So a release with `keep` reports a loss, and
     /// [`LockGuard::finish`](crate::LockGuard::finish) reads the lock to find out.
@@ -387,177 +391,6 @@ impl Tickets {
         self.awaited.clear();
     }
 
-    /// Handles the response to a ticket's operation, or a later event for that ticket.
-    pub(crate) fn on_outcome(
-        &mut self,
-        ticket: Ticket,
-        outcome: TicketResponse,
-        now: Now,
-        lease: &Lease,
-        effects: &mut Effects,
-    ) {
-        let Some(entry) = self.entries.get_mut(&ticket) else {
-            // No caller waits for this ticket anymore, so it must be released or canceled here.
-            match outcome {
-                _ if ticket > self.last => {}
-                TicketResponse::Granted(token)
-                | TicketResponse::GrantedUnconfirmed(UnconfirmedGrant { token, .. }) => {
-                    self.clean_up_orphan(ticket, Phase::Releasing(token));
-                }
-                TicketResponse::Queued { .. } => self.clean_up_orphan(ticket, Phase::Canceling),
-                _ => {}
-            }
-            return;
-        };
-
-        let effect = match (entry.phase, outcome) {
-            (Phase::Asking, TicketResponse::Error(error)) if error.is_busy() => {
-                let doublings = entry.sent.saturating_sub(1).min(BUSY_DOUBLINGS_MAX);
-                let backoff = RETRY_PAUSE * 2u32.pow(doublings);
-                let pause = backoff.max(error.retry_after.unwrap_or_default());
-                entry.unacked_sends = 0;
-                self.retries.insert((now.at + pause, ticket));
-                return self.await_response(ticket, None);
-            }
-            (_, TicketResponse::Error(error)) if error.is_transient() => {
-                let since = *entry.rejected_since.get_or_insert(now.at);
-                entry.unacked_sends = 0;
-                self.retries.insert((now.at + error.retry_after.unwrap_or(RETRY_PAUSE), ticket));
-                return self.await_response(ticket, Some(since + BUSY_LIMIT));
-            }
-            // The session is not attached to this stream. `mod.rs` resumes it, which resends
-            // the operation.
-            (_, TicketResponse::Error(error)) if error.is_not_attached() => return,
-
-            // The request was rate-limited and the caller is willing to wait, so retry after the
-            // requested delay.
-            (Phase::Asking | Phase::Queued, TicketResponse::Error(error))
-                if error.retry_after.is_some() && entry.wait != Some(Duration::ZERO) =>
-            {
-                let pause = error.retry_after.unwrap_or(RETRY_PAUSE);
-                entry.rate_limited = Some(Box::new(error));
-                self.rate_limited.push(ticket, now.at, pause);
-                return self.await_response(ticket, None);
-            }
-            // An earlier attempt may have succeeded. Cancel it, or the session would keep renewing
-            // a lock that has no guard.
-            (phase @ (Phase::Asking | Phase::Queued), TicketResponse::Error(error))
-                if entry.sent > 1 || phase == Phase::Queued =>
-            {
-                effects.extend(entry.request.map(|request| (request, Effect::Failed(error))));
-                return self.enter(ticket, Phase::Canceling);
-            }
-            (Phase::Asking | Phase::Queued, outcome) => match outcome {
-                TicketResponse::Granted(token) => return self.on_granted(ticket, token, effects),
-                // A lock delay keeps a lost lock from others for a while, by lengthening the lease
-                // on the cluster. A provisional grant has its own deadline, without that delay. So
-                // retry the acquire to get a grant for the full lease.
-                TicketResponse::GrantedUnconfirmed(_) if !lease.lock_delay.is_zero() => {
-                    return self.enter(ticket, Phase::Asking);
-                }
-                TicketResponse::GrantedUnconfirmed(grant) => {
-                    let renewed = lease.queued_at(grant.renewal);
-                    return self.on_granted_unconfirmed(ticket, grant, renewed, now.boot, effects);
-                }
-                TicketResponse::Queued { position } => {
-                    return self.on_queued(ticket, position, effects);
-                }
-                TicketResponse::NotAcquired(contention) => Effect::NotAcquired(contention),
-                TicketResponse::Finished
-                | TicketResponse::Forgotten
-                | TicketResponse::TakenBack { .. }
-                | TicketResponse::NotHolder => Effect::OutcomeLost,
-                TicketResponse::Error(error) => Effect::Failed(error),
-            },
-
-            (Phase::Held(_) | Phase::Releasing(_), TicketResponse::TakenBack { is_revoked }) => {
-                Effect::Lost(if is_revoked { LostReason::Revoked } else { LostReason::Expired })
-            }
-            (
-                Phase::Held(_),
-                TicketResponse::Finished | TicketResponse::Forgotten | TicketResponse::NotHolder,
-            ) => Effect::Lost(LostReason::NotHolder),
-            (Phase::Held(_), _) if entry.update.is_none() => {
-                entry.duplicates = entry.duplicates.saturating_sub(1);
-                return self.await_response(ticket, None);
-            }
-            // This may be a duplicate response. If it is not, no further response is due, so resend
-            // the update. An error does not count, because it can overtake a duplicate that is
-            // still committing.
-            (Phase::Held(_), TicketResponse::Granted(_)) if entry.ambiguous > 0 => {
-                entry.ambiguous -= 1;
-                self.unsent.insert(ticket);
-                return;
-            }
-            (Phase::Held(token), response) => {
-                let effect = match response {
-                    TicketResponse::Error(error) => Effect::Failed(error),
-                    _ => Effect::Done,
-                };
-
-                let sent = std::mem::replace(&mut entry.update, entry.next_update.take());
-                if entry.update.is_some() {
-                    entry.ambiguous = entry.duplicates;
-                    self.unsent.insert(ticket);
-                }
-                let callers = sent.into_iter().flat_map(|update| update.callers);
-                effects.extend(callers.map(|caller| (caller, effect.clone())));
-
-                if entry.update.is_none() && entry.keep.is_some() {
-                    return self.enter(ticket, Phase::Releasing(token));
-                }
-                return self.await_response(ticket, None);
-            }
-
-            // This response belongs to the acquire. The cancellation undoes the acquire, and gets
-            // its own response later.
-            (
-                Phase::Canceling,
-                TicketResponse::Granted(_)
-                | TicketResponse::GrantedUnconfirmed(_)
-                | TicketResponse::Queued { .. },
-            ) => return,
-            // The error may belong to the acquire rather than the cancellation, so send the
-            // cancellation once more.
-            (Phase::Canceling, TicketResponse::Error(_)) if entry.unacked_sends < 2 => {
-                self.unsent.insert(ticket);
-                return;
-            }
-            (Phase::Canceling, _) => {
-                self.remove(ticket);
-                return;
-            }
-
-            // This response belongs to a metadata update that was sent before the release.
-            (Phase::Releasing(_), TicketResponse::Granted(_) | TicketResponse::Error(_))
-                if entry.update.take_if(|update| update.is_sent).is_some() =>
-            {
-                return;
-            }
-            (Phase::Releasing(_), TicketResponse::Finished) => Effect::Done,
-            (Phase::Releasing(_), TicketResponse::Forgotten) => entry.unknown_release_effect(),
-            // The lock cannot be marked done. Report the error to the caller, and release the lock
-            // without a mark.
-            (Phase::Releasing(token), TicketResponse::Error(error))
-                if entry.keep.take().is_some() =>
-            {
-                effects.extend(entry.request.map(|request| (request, Effect::Failed(error))));
-                return self.enter(ticket, Phase::Releasing(token));
-            }
-            // The error may belong to a retry of the acquire, so send the release once more.
-            (Phase::Releasing(_), TicketResponse::Error(_)) if entry.unacked_sends < 2 => {
-                self.unsent.insert(ticket);
-                return;
-            }
-            (Phase::Releasing(_), TicketResponse::NotHolder | TicketResponse::Error(_)) => {
-                Effect::Lost(LostReason::NotHolder)
-            }
-            (Phase::Releasing(_), _) => return,
-        };
-
-        self.end(ticket, effect, effects);
-    }
-
     /// Reconciles the tickets with a complete resume response. Releases locks and cancels waiters
     /// that have no local caller, and resends the requests that the cluster has not seen.
     pub(crate) fn on_resumed(&mut self, response: &Resumed, effects: &mut Effects) {
@@ -629,15 +462,13 @@ impl Tickets {
         let entry = &self.entries[&ticket];
         let unconfirmed = entry.unconfirmed.map(|(_, end)| end.held_until);
         let effect = Effect::Granted { token, attempts: entry.sent, unconfirmed };
-        effects.extend(entry.request.map(|request| (request, effect)));
+        entry.report(effect, effects);
     }
 
     fn on_queued(&mut self, ticket: Ticket, position: u32, effects: &mut Effects) {
         self.on_acquire_acked(ticket);
         self.set_phase(ticket, Phase::Queued);
-        if let Some(request) = self.entries[&ticket].request {
-            effects.push((request, Effect::Queued { position }));
-        }
+        self.entries[&ticket].report(Effect::Queued { position }, effects);
     }
 
     /// Records that the acquire has received a response.

@@ -67,7 +67,7 @@ impl Tickets {
                 .take_if(|(renewal, _)| *renewal < applied && now < end.held_until)
                 .is_some();
             if in_time {
-                effects.extend(entry.request.map(|request| (request, Effect::Confirmed)));
+                entry.report(Effect::Confirmed, effects);
             }
             !in_time
         });

@@ -5,6 +5,8 @@
 
 use super::*;
 use crate::info::LockContention;
+use crate::net::wire::{TicketResponse, UnconfirmedGrant};
+use crate::session::lease::{Lease, Now};
 use crate::system::environment::LeaseClock;
 
 const SESSION: SessionId = SessionId(1);
