@@ -364,7 +364,8 @@ impl Keeper {
     pub(super) fn fire_timers(&mut self, now: Now) {
         while let Some((at, due)) = self.timers.take_due(now.at) {
             for (request, timer) in due {
-                // An earlier timer of this group may have completed the call, or cleared this timer.
+                // An earlier timer of this group may have completed the call, or cleared
+                // this timer.
                 if let Some(call) = self.calls.get_mut(&request)
                     && let Some(index) = call.timers.iter().position(|set| *set == (at, timer))
                 {

@@ -232,8 +232,8 @@ pub(crate) fn response_limit(ttl: Duration, left: Option<Duration>, endpoints: u
 
 /// An atomic deadline on the lease clock: a time in nanoseconds, [`EXPIRED`] or [`NEVER`].
 ///
-/// The first thread that sees the deadline pass sets it to [`EXPIRED`], which is final. A late renewal
-/// therefore cannot revive a lock that has already been observed as lost.
+/// The first thread that sees the deadline pass sets it to [`EXPIRED`], which is final. A late
+/// renewal therefore cannot revive a lock that has already been observed as lost.
 #[derive(Debug)]
 struct Deadline(AtomicU64);
 

@@ -454,8 +454,8 @@ impl ClientSession {
         std::mem::take(&mut self.extends).into_iter().map(|(request, _)| request).collect()
     }
 
-    /// Records that renewal `number` is being queued, and schedules the next after `next_in`. Returns
-    /// the TTL to send, if any.
+    /// Records that renewal `number` is being queued, and schedules the next after `next_in`.
+    /// Returns the TTL to send, if any.
     pub(crate) fn queue_renewal(
         &mut self,
         now: Now,

@@ -138,8 +138,8 @@ impl GuardCell {
 
         // A forked child must not take the cancellation token's mutex.
         if effects.signal && !self.lease.is_inherited() {
-            // Pairs with the fence in `stop_token`: either this call sees the cancellation token, or
-            // `stop_token` sees the new state.
+            // Pairs with the fence in `stop_token`: either this call sees the cancellation token,
+            // or `stop_token` sees the new state.
             fence(Ordering::SeqCst);
             if let Some(over) = self.over.get() {
                 over.cancel();
