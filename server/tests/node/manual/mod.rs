@@ -5,3 +5,4 @@ mod api_reference;
 mod clients;
 mod links;
 mod references;
+mod renewal_path;
