@@ -252,7 +252,7 @@ pub(crate) fn start(
             // Build the runtime on the new thread. A runtime built on the caller's thread would be
             // dropped there if the spawn failed, and tokio panics when a runtime is dropped in
             // async code.
-            let (started, is_started) = std::sync::mpsc::sync_channel(1);
+            let (started, start_result) = std::sync::mpsc::sync_channel(1);
             std::thread::Builder::new().name("raftlock-keeper".into()).spawn(move || {
                 let runtime =
                     tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build();
@@ -267,7 +267,7 @@ pub(crate) fn start(
                 }
             })?;
 
-            is_started.recv().map_err(io::Error::other)??;
+            start_result.recv().map_err(io::Error::other)??;
         }
     }
     Ok(())

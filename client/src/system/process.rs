@@ -20,7 +20,7 @@ impl ProcessId {
     pub fn current() -> ProcessId {
         #[cfg(target_os = "linux")]
         if let Some(page) = PAGE.get_or_init(Page::map) {
-            return ProcessId(page.name());
+            return ProcessId(page.process_id());
         }
         ProcessId(std::process::id().into())
     }
@@ -69,7 +69,7 @@ impl Page {
         Some(Page(unsafe { &*at.cast::<AtomicU64>() }))
     }
 
-    fn name(&self) -> u64 {
+    fn process_id(&self) -> u64 {
         match self.0.load(Ordering::Relaxed) {
             // First call in this process.
             0 => {

@@ -36,7 +36,7 @@ pub(crate) struct GuardCell {
     detail: OnceLock<Box<str>>,
     /// Created lazily, when a caller first waits for the grant to end. Most guards are released
     /// without needing it.
-    over: OnceLock<CancellationToken>,
+    stop_token: OnceLock<CancellationToken>,
 }
 
 /// When a revoked lock expires, and why it was revoked.
@@ -71,7 +71,7 @@ impl GuardCell {
             unconfirmed,
             revoked: OnceLock::new(),
             detail: OnceLock::new(),
-            over: OnceLock::new(),
+            stop_token: OnceLock::new(),
         }
     }
 
@@ -141,8 +141,8 @@ impl GuardCell {
             // Pairs with the fence in `stop_token`: either this call sees the cancellation token,
             // or `stop_token` sees the new state.
             fence(Ordering::SeqCst);
-            if let Some(over) = self.over.get() {
-                over.cancel();
+            if let Some(stop_token) = self.stop_token.get() {
+                stop_token.cancel();
             }
         }
         (hold, effects)
@@ -150,12 +150,12 @@ impl GuardCell {
 
     /// Returns a cancellation token that fires when the work must stop.
     pub(crate) fn stop_token(&self) -> &CancellationToken {
-        let over = self.over.get_or_init(CancellationToken::new);
+        let stop_token = self.stop_token.get_or_init(CancellationToken::new);
         fence(Ordering::SeqCst);
         if self.hold().stop().is_some() {
-            over.cancel();
+            stop_token.cancel();
         }
-        over
+        stop_token
     }
 
     /// The time for which the lock stays held, or why the grant has ended. Closing the client does
