@@ -133,7 +133,7 @@ impl LockWatch {
             let listed = match listing {
                 Listing::Complete => 0,
                 Listing::After(after) => {
-                    machine.read_unsynchronized(|table| to_list(table, locks, after))
+                    machine.read_unsynchronized(|table| next_page_len(table, locks, after))
                 }
             };
             tokio::time::sleep_until(machine.turn_to_watch(listed.max(changed.len()))).await;
@@ -168,7 +168,7 @@ impl LockWatch {
 
 /// Counts the locks in the next page of the listing. Watches are rate limited by the number of
 /// locks that they read, and a short page must not be charged as a full one.
-fn to_list(table: MidBatchView<'_>, locks: &WatchedLocks, after: &Option<Name>) -> usize {
+fn next_page_len(table: MidBatchView<'_>, locks: &WatchedLocks, after: &Option<Name>) -> usize {
     match locks {
         WatchedLocks::Name(_) => 1,
         WatchedLocks::Prefix(prefix) => {
@@ -273,7 +273,7 @@ mod tests {
         while !table.step(usize::MAX, &mut Vec::new()) {}
 
         let name = |text| Name::new(text).expect("a valid name");
-        assert_eq!(to_list(table.mid_batch(), &WatchedLocks::Name(name("k001")), &None), 1);
+        assert_eq!(next_page_len(table.mid_batch(), &WatchedLocks::Name(name("k001")), &None), 1);
         for (prefix, after, count) in [
             ("free", None, 0),
             ("k00", None, 10),
@@ -281,7 +281,7 @@ mod tests {
             ("k", Some(name("k255")), 44),
         ] {
             assert_eq!(
-                to_list(table.mid_batch(), &WatchedLocks::Prefix(prefix.to_owned()), &after),
+                next_page_len(table.mid_batch(), &WatchedLocks::Prefix(prefix.to_owned()), &after),
                 count,
                 "{prefix}"
             );

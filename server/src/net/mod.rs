@@ -132,7 +132,7 @@ impl Listen for TcpPort {
             let (stream, peer) = self.listener.accept().await?;
             stream.set_nodelay(true)?;
             // Windows versions before 1709 lack some of these socket options.
-            close_when_dead(&stream)
+            enable_keepalive(&stream)
                 .or_else(|error| if cfg!(windows) { Ok(()) } else { Err(error) })?;
 
             let remote =
@@ -145,7 +145,7 @@ impl Listen for TcpPort {
 /// Enables TCP keepalive, so that the OS closes a connection whose remote end is unresponsive for
 /// 20 s. HTTP/2 has pings for this, but HTTP/1 does not. Without keepalive, a client whose host
 /// died while it was waiting for a lock would be granted the lock.
-fn close_when_dead(stream: &TcpStream) -> io::Result<()> {
+fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, Duration::from_secs(10))?;
     sockopt::set_tcp_keepintvl(stream, Duration::from_secs(5))?;

@@ -349,11 +349,11 @@ impl NodeTlsConfigs {
         let as_server = servers.verify_server_cert(own, intermediates, peer_name, &[], now);
         as_server.map_err(|error| tls::wrong_certificate(&error))?;
 
-        let own_end = client_certificates::expiry(|at| {
+        let chain_end = client_certificates::expiry(|at| {
             servers.verify_server_cert(own, intermediates, peer_name, &[], at)
         });
         let ca_end = ca_expiry(directory, &chain, &*servers, peer_name);
-        let certificate_end = [own_end, ca_end].into_iter().flatten().min();
+        let certificate_end = [chain_end, ca_end].into_iter().flatten().min();
 
         let as_client = clients.verify_client_cert(own, intermediates, now);
         as_client.map_err(|error| tls::wrong_certificate(&error))?;

@@ -136,7 +136,7 @@ impl NodeTask {
             members: members.clone(),
             edge: admin.edge.clone(),
         });
-        admin.bootstrap.takes_part();
+        admin.bootstrap.on_joined_cluster();
         admin.edge.joined(outcome.cluster);
 
         let is_bootstrapper = match outcome.initial_members {

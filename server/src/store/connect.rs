@@ -33,7 +33,7 @@ pub(super) fn connect(
     options: &StoreOptions,
     on_loss: OnLoss<'_>,
 ) -> Result<(Connection, bool), StoreError> {
-    version_is_fit(file.name, rusqlite::version_number())?;
+    check_version_number(file.name, rusqlite::version_number())?;
     let failed = |doing| move |e| StoreError::from_sqlite(file.name, doing, e);
 
     let path = options.dir.join(file.name);
@@ -176,7 +176,7 @@ fn set(
     }
 }
 
-fn version_is_fit(file: &'static str, number: i32) -> Result<(), StoreError> {
+fn check_version_number(file: &'static str, number: i32) -> Result<(), StoreError> {
     if number >= SQLITE_VERSION_MIN {
         return Ok(());
     }
@@ -295,9 +295,9 @@ mod tests {
 
     #[test]
     fn a_sqlite_version_with_the_wal_bug_is_rejected() {
-        assert!(version_is_fit("raft.db", 3_051_002).is_err());
-        assert!(version_is_fit("raft.db", 3_051_003).is_ok());
-        assert!(version_is_fit("raft.db", rusqlite::version_number()).is_ok());
+        assert!(check_version_number("raft.db", 3_051_002).is_err());
+        assert!(check_version_number("raft.db", 3_051_003).is_ok());
+        assert!(check_version_number("raft.db", rusqlite::version_number()).is_ok());
     }
 
     #[test]

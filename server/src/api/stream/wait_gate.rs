@@ -262,7 +262,7 @@ impl QueuedTickets {
                     ticket,
                     outcome: Some(outcome),
                 })) => {
-                    return self.passes((*session, *ticket), outcome);
+                    return self.admit_outcome((*session, *ticket), outcome);
                 }
                 Some(Event::Resumed(part)) => self.filter_resumed(part),
                 // With key 0, this stream has lost the session. With any other key, the event only
@@ -286,7 +286,7 @@ impl QueuedTickets {
         });
     }
 
-    fn passes(&mut self, key: TicketKey, outcome: &Outcome) -> bool {
+    fn admit_outcome(&mut self, key: TicketKey, outcome: &Outcome) -> bool {
         match outcome {
             Outcome::Granted(_) | Outcome::Queued(_) | Outcome::Revoked(_)
                 if self.is_denied(key) =>
@@ -325,7 +325,7 @@ impl QueuedTickets {
         finished.iter().for_each(|ticket| self.forget((*session, *ticket)));
 
         let mut passes = |ticket: u64, outcome: Outcome| {
-            let passes = self.passes((*session, ticket), &outcome);
+            let passes = self.admit_outcome((*session, ticket), &outcome);
             if !passes && ticket >= *acked {
                 finished.push(ticket);
             }

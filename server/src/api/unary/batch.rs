@@ -124,7 +124,7 @@ impl BatchCall {
         let first = responses.next().await;
         let mut is_open = vec![true; count];
         if let Some(first) = &first {
-            close(&mut is_open, first);
+            note_results(&mut is_open, first);
         }
 
         let rest = is_open.contains(&true).then(|| in_background(responses, is_open));
@@ -223,7 +223,7 @@ fn in_background(
             let reserved =
                 timeout(UNREAD_LIMIT, room.clone().acquire_many_owned(bytes as u32)).await;
 
-            close(&mut is_open, &response);
+            note_results(&mut is_open, &response);
             let is_stalled = reserved.is_err();
             let _ = sender.send((response, reserved.ok())).await;
             if is_stalled {
@@ -240,7 +240,7 @@ fn in_background(
     .filter(|response| ready(!response.results.is_empty()))
 }
 
-fn close(is_open: &mut [bool], response: &BatchResponse) {
+fn note_results(is_open: &mut [bool], response: &BatchResponse) {
     response.results.iter().for_each(|result| is_open[result.index as usize] = false);
 }
 

@@ -59,10 +59,10 @@ struct PromiseState {
     /// Every seed has been contacted at least once since startup, whether or not it responded.
     asked: bool,
     /// How much of `--grant-after` remains. The server makes no promise until this is zero.
-    waits_for: Duration,
+    remaining_wait: Duration,
     /// The name of a surviving server of the lost cluster that this server is to replace
     /// (`--grant-after`).
-    has_lost_data: Option<String>,
+    surviving_server: Option<String>,
     /// A member of a running cluster has responded since startup. That cluster may still be serving
     /// even if it becomes unreachable.
     knows_cluster: bool,
@@ -149,7 +149,7 @@ impl Bootstrap {
 
     /// Records that this server now participates in its cluster, and reveals the cluster in
     /// `Hello` responses.
-    pub fn takes_part(&self) {
+    pub fn on_joined_cluster(&self) {
         self.set_disclosure(Disclosure::Open);
     }
 
@@ -231,7 +231,7 @@ impl Bootstrap {
             let state = lock(&self.state);
             state.promise.is_none()
                 && state.asked
-                && state.waits_for.is_zero()
+                && state.remaining_wait.is_zero()
                 && !state.knows_cluster
         };
 
@@ -305,26 +305,26 @@ impl Bootstrap {
 
     /// Records that every seed has been contacted. `found_cluster` is true if a member of a running
     /// cluster responded.
-    pub(super) fn asked_around(&self, found_cluster: bool) {
+    pub(super) fn on_seeds_contacted(&self, found_cluster: bool) {
         let mut state = lock(&self.state);
         state.asked = true;
         state.knows_cluster |= found_cluster;
     }
 
     /// Records how much of `--grant-after` is `left`. This server makes no promise until that is
-    /// zero. `has_lost_data` names a surviving server of the lost cluster, if any.
-    pub(super) fn waits_for(&self, left: Duration, has_lost_data: Option<String>) {
+    /// zero. `surviving_server` names a surviving server of the lost cluster, if any.
+    pub(super) fn set_remaining_wait(&self, left: Duration, surviving_server: Option<String>) {
         let mut state = lock(&self.state);
-        state.waits_for = left;
-        state.has_lost_data = has_lost_data;
+        state.remaining_wait = left;
+        state.surviving_server = surviving_server;
     }
 
     /// Explains to the operator why this server is delaying its bootstrap. `None` if it belongs to
     /// a cluster, or the delay is over.
     pub(super) fn waits(&self) -> Option<String> {
         let state = lock(&self.state);
-        let left = Duration::from_secs(state.waits_for.as_secs() + 1);
-        let why = match &state.has_lost_data {
+        let left = Duration::from_secs(state.remaining_wait.as_secs() + 1);
+        let why = match &state.surviving_server {
             Some(server) => format!(
                 "{server} belongs to a cluster that is not serving. This server waits until {server} \
                  has stopped (--grant-after). If that cluster's quorum is permanently lost, {FOLLOW_RUNBOOK}"
@@ -333,7 +333,7 @@ impl Bootstrap {
                 "waiting at least {left:?} before bootstrapping a new cluster (--grant-after)"
             ),
         };
-        let waits = !state.waits_for.is_zero() && self.cluster().is_none();
+        let waits = !state.remaining_wait.is_zero() && self.cluster().is_none();
         waits.then_some(why)
     }
 
@@ -381,8 +381,8 @@ mod tests {
     fn start(dir: &tempfile::TempDir) -> Arc<Bootstrap> {
         let server =
             Bootstrap::open("c".into(), member(1), 1, test_store(dir)).expect("a valid store");
-        server.takes_part();
-        server.asked_around(false);
+        server.on_joined_cluster();
+        server.on_seeds_contacted(false);
         server
     }
 
@@ -442,9 +442,9 @@ mod tests {
         let server =
             Bootstrap::open("c".into(), member(1), 1, test_store(&dir)).expect("a valid store");
         assert!(!promises(&server, proposal(1, 2)).await);
-        server.asked_around(true);
+        server.on_seeds_contacted(true);
         // The cluster stops responding, but may still be serving behind a partition.
-        server.asked_around(false);
+        server.on_seeds_contacted(false);
         let rejected = ask(&server, Some(proposal(1, 2))).await;
         assert_eq!((rejected.promise, rejected.knows_cluster), (None, true));
     }

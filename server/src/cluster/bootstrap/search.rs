@@ -41,7 +41,7 @@ impl Bootstrap {
         log_timer.reset();
         let mut began = clock.monotonic();
         let mut attempt = ProposalAttempt::default();
-        self.waits_for(plan.grant_after, None);
+        self.set_remaining_wait(plan.grant_after, None);
 
         loop {
             if let Some(cluster) = self.cluster() {
@@ -60,9 +60,9 @@ impl Bootstrap {
                 began = clock.monotonic();
             }
             let waited = clock.monotonic().saturating_sub(began);
-            self.waits_for(plan.grant_after.saturating_sub(waited), lost);
+            self.set_remaining_wait(plan.grant_after.saturating_sub(waited), lost);
 
-            self.asked_around(!seen.members.is_empty());
+            self.on_seeds_contacted(!seen.members.is_empty());
             self.learn(&seen).await?;
             if self.cluster().is_none() {
                 self.propose(plan, links, &seen, &mut attempt).await?;
@@ -344,7 +344,7 @@ mod tests {
 
         /// Marks the server as having contacted its seeds without finding a cluster.
         fn asked(self) -> TestServer {
-            self.bootstrap.asked_around(false);
+            self.bootstrap.on_seeds_contacted(false);
             self
         }
 
@@ -625,7 +625,7 @@ mod tests {
         assert!(!proposes(plan(3, 2), outside));
         assert!(!proposes(plan(4, 2), pristine(&["b"])));
         assert!(!proposes(plan(3, 2), Seen { knowing: vec!["b".into()], ..pristine(&["b"]) }));
-        me.bootstrap.asked_around(true);
+        me.bootstrap.on_seeds_contacted(true);
         assert!(!proposes(plan(3, 2), pristine(&["b"])), "a cluster was running");
     }
 }

@@ -177,11 +177,11 @@ impl SoleMember {
         // A slow DNS lookup of one seed can prolong the round. The other seeds were probed only at
         // its start, so the extra time must not count toward `SILENCE_MAX`.
         let heard_until = round.end.min(round.start + RESPONSE_LIMIT);
-        let is_patient = probed_since.is_none_or(|since| heard_until - since < SILENCE_MAX);
+        let may_still_respond = probed_since.is_none_or(|since| heard_until - since < SILENCE_MAX);
         probed_since.is_some()
             && self.probing_since.is_some()
             && !others_probe
-            && !(is_unclear && is_patient)
+            && !(is_unclear && may_still_respond)
     }
 
     /// How long the leases of the other cluster may still last. `None` if there is no known bound.

@@ -71,7 +71,7 @@ impl ClusterView {
         if !self.moved.is_empty() {
             return Some(Change::Listed(self.moved.clone()));
         }
-        self.wiped().or_else(|| self.dead_for_long()).or_else(|| self.count())
+        self.wiped().or_else(|| self.dead_for_long()).or_else(|| self.adjust_voter_count())
     }
 
     /// The change that removes a member. Learners are promoted if too few voters would remain.
@@ -125,7 +125,7 @@ impl ClusterView {
         Some(self.replaced(voter.id, successor.id, why))
     }
 
-    fn count(&self) -> Option<Change> {
+    fn adjust_voter_count(&self) -> Option<Change> {
         if self.members.iter().any(|member| member.voter && member.dead_for.is_some()) {
             return None;
         }
