@@ -42,7 +42,7 @@ pub async fn of_lock(name: String, target: &Target) -> Result<Value, Failure> {
         "holds": holds.iter().rev().map(row).collect::<Value>(),
         "only_lost": responses.iter().all(|response| response.only_lost),
         "has_gaps": responses.iter().all(|response| response.left_out > 0)
-            || !history::unseen(&responses, 0, 0).is_empty(),
+            || !history::gaps_in_history(&responses, 0, 0).is_empty(),
     }))
 }
 

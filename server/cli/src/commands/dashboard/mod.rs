@@ -203,11 +203,11 @@ impl DashboardServer<'_> {
 
         let headers = request.headers();
         let is_json = headers.get(CONTENT_TYPE).is_some_and(|kind| kind == "application/json");
-        let is_from_dashboard = request.method() == Method::POST
+        let passes_csrf_checks = request.method() == Method::POST
             && is_json
             && is_loopback_host(headers)
             && is_same_origin(headers);
-        if !is_from_dashboard {
+        if !passes_csrf_checks {
             return reject(
                 StatusCode::FORBIDDEN,
                 "foreign",

@@ -45,7 +45,7 @@ fn above_zero(token: &str) -> Result<u64, String> {
 
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let Some(fencing_token) = args.token else {
-        let lock = shown(args.resource, target).await?;
+        let lock = fetch_for_display(args.resource, target).await?;
         return if args.json { print::json(&as_json(&lock)) } else { print_lock(&lock) };
     };
 
@@ -71,7 +71,10 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
 
 /// Requests the holders and waiters to display: up to 1,000 of each. No decision may depend
 /// on these.
-pub async fn shown(resource_id: String, target: &Target) -> Result<GetLockResponse, Failure> {
+pub async fn fetch_for_display(
+    resource_id: String,
+    target: &Target,
+) -> Result<GetLockResponse, Failure> {
     let mut lock = ask(GetLockRequest { resource_id, ..Default::default() }, target).await?;
     while let Some(rest) = lock.rest() {
         if !lock.add(ask(rest, target).await?) {
@@ -90,7 +93,7 @@ pub async fn holders(name: &str, target: &Target) -> Result<Vec<LockHolder>, Fai
 
 /// Requests every holder and waiter that keeps its position throughout the call. A waiter that
 /// moves up can appear twice.
-pub async fn whole(resource_id: String, target: &Target) -> Result<GetLockResponse, Failure> {
+pub async fn fetch_whole(resource_id: String, target: &Target) -> Result<GetLockResponse, Failure> {
     let mut lock = ask(GetLockRequest { resource_id, ..Default::default() }, target).await?;
     lock.holders =
         with_other_holders(&lock.resource_id, lock.holders, lock.holder_count, target).await?;

@@ -210,7 +210,7 @@ impl Coverage {
                 .map(|response| response.reaches_back_ms)
                 .min()
                 .unwrap_or_default(),
-            gaps: unseen(&best, request.since_ms, request.until_ms),
+            gaps: gaps_in_history(&best, request.since_ms, request.until_ms),
             only_lost: best.iter().all(|response| response.only_lost),
             left_out: best.iter().map(|response| response.left_out).min().unwrap_or_default(),
             timed_out: best.iter().all(|response| response.timed_out),
@@ -402,7 +402,11 @@ pub fn most_complete(mut responses: Vec<HistoryResponse>) -> Vec<HistoryResponse
 /// The gaps since `since_ms`: the periods for which no server has history. Includes the first gap
 /// after `until_ms`, because a hold is recorded only when it ends, and a hold that began before
 /// `until_ms` may have ended in that gap.
-pub fn unseen(responses: &[HistoryResponse], since_ms: i64, until_ms: i64) -> Vec<TimeSpan> {
+pub fn gaps_in_history(
+    responses: &[HistoryResponse],
+    since_ms: i64,
+    until_ms: i64,
+) -> Vec<TimeSpan> {
     let gaps_of = |response: &HistoryResponse| -> Vec<TimeSpan> {
         let before_history = TimeSpan { from_ms: i64::MIN, to_ms: response.reaches_back_ms };
         std::iter::once(before_history).chain(response.gaps.iter().copied()).collect()
@@ -547,7 +551,10 @@ mod tests {
             ..Default::default()
         };
         let spans = |responses: &[HistoryResponse], since| -> Vec<(i64, i64)> {
-            unseen(responses, since, 0).iter().map(|span| (span.from_ms, span.to_ms)).collect()
+            gaps_in_history(responses, since, 0)
+                .iter()
+                .map(|span| (span.from_ms, span.to_ms))
+                .collect()
         };
         assert_eq!(spans(&[server(10, &[(20, 30)])], 0), [(20, 30)]);
         assert_eq!(spans(&[server(10, &[(20, 30)])], 25), [(25, 30)]);
@@ -555,7 +562,7 @@ mod tests {
         assert_eq!(spans(&[server(10, &[(20, 30)]), server(10, &[(29, 40)])], 0), [(29, 30)]);
         assert_eq!(spans(&[server(10, &[(20, 30)]), server(10, &[])], 0), []);
 
-        let at = |at| unseen(&[server(10, &[(20, 30), (40, 50)])], at, at);
+        let at = |at| gaps_in_history(&[server(10, &[(20, 30), (40, 50)])], at, at);
         assert_eq!(at(25), [TimeSpan { from_ms: 25, to_ms: 30 }]);
         assert_eq!(at(35), [TimeSpan { from_ms: 40, to_ms: 50 }]);
 

@@ -245,7 +245,7 @@ impl std::fmt::Display for WaitLink<'_> {
 async fn in_full(lock: LockSummary, target: &Target) -> Result<GetLockResponse, Failure> {
     let LockSummary { resource_id, holders, waiters, holder_count, queue_length, .. } = lock;
     match holders.len() < holder_count as usize || waiters.len() < queue_length as usize {
-        true => get::whole(resource_id, target).await,
+        true => get::fetch_whole(resource_id, target).await,
         false => Ok(GetLockResponse { resource_id, holders, waiters, holder_count, queue_length }),
     }
 }
@@ -256,7 +256,7 @@ async fn is_still_there(cycle: &[WaitLink<'_>], target: &Target) -> Result<bool,
         old.owner == new.owner && old.waiting_ms <= new.waiting_ms
     };
     let is_unchanged = async |link: &WaitLink<'_>| {
-        let lock = get::whole(link.lock.resource_id.clone(), target).await?;
+        let lock = get::fetch_whole(link.lock.resource_id.clone(), target).await?;
         let blocks = blockers(&lock).any(|blocker| match (link.blocker, blocker) {
             (Blocker::Holder(old), Blocker::Holder(new)) => old.fencing_token == new.fencing_token,
             (Blocker::Head(old), Blocker::Head(new)) => is_same(old, new),

@@ -46,7 +46,10 @@ pub struct Args {
 
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let read = async |name: String| {
-        tokio::try_join!(get::shown(name.clone(), target), get::whole(name, target))
+        tokio::try_join!(
+            get::fetch_for_display(name.clone(), target),
+            get::fetch_whole(name, target)
+        )
     };
     let (graph, named) = tokio::join!(
         WaitGraph::read(args.prefix, target),
