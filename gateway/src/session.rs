@@ -309,7 +309,10 @@ impl Session {
             database: self.database,
             ttl_if_missing: self.shared.ttl_if_missing,
         };
-        let scope = Scope { names: work.declared_names(), is_open: work.may_use_undeclared_keys() };
+        let scope = Scope {
+            names: work.declared_names(),
+            may_use_other_keys: work.may_use_undeclared_keys(),
+        };
         KeyCommand { scope, work, credentials, arrived }
     }
 

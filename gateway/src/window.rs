@@ -33,7 +33,7 @@ pub type Executed = Result<Reply, Rejection>;
 pub struct Scope {
     pub names: Vec<String>,
     /// The command may use other locks too.
-    pub is_open: bool,
+    pub may_use_other_keys: bool,
 }
 
 pub struct Window {
@@ -98,7 +98,7 @@ impl Window {
         }
 
         let reserved = lock(&self.reserved);
-        let must_wait = scope.is_open
+        let must_wait = scope.may_use_other_keys
             || scope.names.is_empty()
             || reserved.by_name.len() + scope.names.len() > CONNECTION_KEYS_MAX
             || reserved.barrier.is_some_and(|barrier| barrier >= self.first)
@@ -126,7 +126,7 @@ impl Window {
         let number = self.first + self.pending_replies.len() as u64;
         let mut reserved = lock(&self.reserved);
         reserved.by_name.extend(scope.names.iter().map(|name| (name.clone(), number)));
-        reserved.barrier = scope.is_open.then_some(number);
+        reserved.barrier = scope.may_use_other_keys.then_some(number);
 
         let (sender, receiver) = (!self.is_empty()).then(oneshot::channel).unzip();
         let slot =
@@ -221,7 +221,7 @@ mod tests {
     use super::*;
 
     fn scope(name: &str) -> Scope {
-        Scope { names: vec![name.to_owned()], is_open: false }
+        Scope { names: vec![name.to_owned()], may_use_other_keys: false }
     }
 
     /// Starts a command that never ends, if there is room.
@@ -247,8 +247,10 @@ mod tests {
     #[test]
     fn each_key_of_a_command_counts_toward_the_limit() {
         let mut window = Window::new(Arc::new(Semaphore::new(PIPELINED_KEYS_MAX)));
-        let wide =
-            Scope { names: (0..64).map(|at| format!("wide {at}")).collect(), is_open: false };
+        let wide = Scope {
+            names: (0..64).map(|at| format!("wide {at}")).collect(),
+            may_use_other_keys: false,
+        };
         let fitting = (0..1_000).take_while(|at| {
             start(&mut window, &at.to_string()).is_some() && window.vacancy(&wide).is_some()
         });
