@@ -384,7 +384,7 @@ impl Keeper {
                 self.set_timer(request, now.at + self.connect_timeout, timer);
             }
             (Timer::Contact | Timer::Limit, _) => {
-                // The connect timeout may count only from the end of the first DNS lookups.
+                // With `waits_for_dns`, the connect timeout starts after the first DNS lookups.
                 if self.waits_for_dns
                     && let Some(since) = self.streams.awaited_dns_until(now.at)
                     && since + self.connect_timeout > now.at

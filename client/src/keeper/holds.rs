@@ -65,7 +65,7 @@ impl Keeper {
                 );
                 return self.session(slot).release_after_delay(now, request);
             }
-            // Forgetting the session also keeps a close from freeing the lock.
+            // Removing the session also keeps a close from freeing the lock.
             HoldAction::LetExpire => return drop(self.remove_session(slot)),
         }
 

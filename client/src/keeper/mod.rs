@@ -766,7 +766,7 @@ impl Keeper {
 
     fn on_renewal_rejected(&mut self, now: Now, slot: Slot, error: OpError) {
         if error.is_not_attached() {
-            // The response to the resume shows that the renewal is missing, so it is sent again.
+            // The resume will show that the renewal is missing, and the session then renews again.
             return self.session(slot).schedule_resume(now);
         }
 

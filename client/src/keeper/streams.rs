@@ -367,7 +367,7 @@ impl ServerStreams {
     }
 
     fn attempt_limits(&self, need: Need, uses_standby: bool) -> AttemptLimits {
-        // An idle client can afford to wait for a busy server, so each limit is at least this long.
+        // An idle client can afford to wait for a busy server: each limit is at least `idle_wait`.
         let idle_wait_max = if uses_standby { STANDBY_SLACK_MAX } else { DIAL_LIMIT };
         let idle_wait = need.slack.min(idle_wait_max);
 

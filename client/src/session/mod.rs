@@ -519,7 +519,7 @@ impl ClientSession {
         }
 
         if self.lease.has_pending() {
-            // The server responds, so the later renewals get a full timeout.
+            // The server is responding, so restart the timeout for the renewals still in flight.
             if self.response_by.is_some() {
                 self.response_by = Some(now.at + self.response_limit(now));
             }

@@ -136,7 +136,7 @@ impl Tickets {
         self.end(ticket, Effect::Failed(error), effects);
     }
 
-    /// A held lock gets a response if it is lost, for a metadata update, or as a duplicate.
+    /// Handles a response for a held lock: a loss, the result of a metadata update, or a duplicate.
     fn on_held_outcome(
         &mut self,
         ticket: Ticket,

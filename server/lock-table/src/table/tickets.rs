@@ -254,7 +254,7 @@ impl LockTable {
         let obstacle = self.obstacle(request.names.as_slice(), request.mode, Some(sequence));
         let contention = obstacle.map(|obstacle| {
             let mut contention = self.contention(&obstacle, request.run.as_deref());
-            // do not count this request
+            // Do not count this request.
             contention.queue_length = contention.queue_length.saturating_sub(1);
             contention
         });

@@ -579,7 +579,7 @@ impl Controller {
             } else if membership.settled {
                 return Ok((serving, membership));
             }
-            // the caller's CHANGE_LIMIT bounds this loop
+            // The caller's `CHANGE_LIMIT` bounds this loop.
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }

@@ -107,7 +107,7 @@ struct Coverage {
     unreadable: bool,
 }
 
-/// The endpoints of the servers that could not contribute their history.
+/// The endpoints of the servers that did not respond, or could not read their history files.
 #[derive(Default)]
 struct FailedServers {
     unreachable: Vec<String>,
@@ -148,7 +148,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     }
 
     match no_leader {
-        // Exit with an error afterwards, so that a script does not mistake the partial result for a
+        // Exit with an error, so that a script does not mistake the partial result for a
         // complete one.
         Some(failure) => Err(failure),
         None => Ok(()),
@@ -325,7 +325,7 @@ impl Report {
         Ok(())
     }
 
-    /// Says when the history starts, what it lacks since then, and which servers did not respond.
+    /// Says when the history starts, what is missing from it, and which servers did not respond.
     fn print_notes_on_coverage(&self) -> Result<(), Failure> {
         let Coverage { start_ms, left_out, .. } = self.coverage;
         print::line(format_args!("History starts at {}.", format_utc(start_ms)))?;

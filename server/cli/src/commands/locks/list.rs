@@ -239,7 +239,7 @@ async fn longest_queues(
         // lock without waiters reveals such a server, and all pages must then be read.
         let is_ordered_by_queue = page.locks.iter().all(|lock| lock.queue_length > 0);
         let last = if is_ordered_by_queue { page.locks.last() } else { None };
-        // An unread lock is at most in the last lock's group, such as 4 to 7 waiters.
+        // No unread lock has more waiters than the top of the last lock's range: 7 for 4 to 7.
         let unread_queue_max =
             last.map_or(u32::MAX, |last| u32::MAX >> last.queue_length.leading_zeros());
 
