@@ -1,13 +1,11 @@
 //! Keeps the Go, JavaScript and Java clients easy to read side by side: the map in ARCHITECTURE.md
-//! is true, and lines are short.
+//! is true.
 
-use raftlock_harness::manual::{read, text_files};
+use raftlock_harness::manual::read;
 
 /// The directories of the map's columns.
 const SOURCES: [&str; 3] =
     ["client/go", "client/javascript/src", "client/java/src/main/java/raftlock"];
-
-const COLUMNS_MAX: usize = 100;
 
 /// The cells of each rule in the map, without the rule itself.
 fn map_rows(page: &str) -> Vec<Vec<&str>> {
@@ -77,26 +75,5 @@ fn a_call_or_a_comment_is_not_a_declaration() {
         "\tc.race(a)",
     ] {
         assert!(!declares(line, "race"), "{line}");
-    }
-}
-
-/// The formatters wrap neither Go nor JavaScript's comments. Some messages do not fit on a line.
-#[test]
-fn at_most_2_percent_of_each_clients_lines_are_long() {
-    let is_product = |path: &str| {
-        let is_source = [".go", ".js", ".mjs", ".java"].iter().any(|suffix| path.ends_with(suffix));
-        let is_test =
-            path.ends_with("_test.go") || path.contains("/test/") || path.contains("/driver/");
-        is_source && !is_test
-    };
-    for client in ["client/go", "client/javascript", "client/java"] {
-        let files =
-            Vec::from_iter(text_files(client).into_iter().filter(|(path, _)| is_product(path)));
-        let lines = Vec::from_iter(files.iter().flat_map(|(_, text)| text.lines()));
-        let is_long = |line: &&&str| line.replace('\t', "    ").chars().count() > COLUMNS_MAX;
-        let long = lines.iter().filter(is_long).count();
-
-        assert!(lines.len() > 1_000, "{client} has only {} lines", lines.len());
-        assert!(long * 50 <= lines.len(), "{client}: {long} of {} lines are too long", lines.len());
     }
 }

@@ -3,6 +3,7 @@
 
 mod api_reference;
 mod clients;
+mod line_length;
 mod links;
 mod references;
 mod renewal_path;
