@@ -235,13 +235,7 @@ async fn longest_queues(
     loop {
         let page = request_page(&request, target).await?;
 
-        // A server of an older release ignores `waited_for`, and returns all locks in name order. A
-        // lock without waiters reveals such a server, and all pages must then be read.
-        let is_ordered_by_queue = page.locks.iter().all(|lock| lock.queue_length > 0);
-        let last = if is_ordered_by_queue { page.locks.last() } else { None };
-        // No unread lock has more waiters than the top of the last lock's range: 7 for 4 to 7.
-        let unread_queue_max =
-            last.map_or(u32::MAX, |last| u32::MAX >> last.queue_length.leading_zeros());
+        let unread_queue_max = longest_queue_after(&page);
 
         locks.extend(page.locks.into_iter().filter(|lock| lock.queue_length > 0));
         request.page_token = page.next_page_token;
@@ -256,6 +250,21 @@ async fn longest_queues(
             return Ok(ListLocksResponse { locks, next_page_token: String::new() });
         }
     }
+}
+
+/// The most waiters that a lock on a later page can have.
+fn longest_queue_after(page: &ListLocksResponse) -> u32 {
+    let Some(last) = page.locks.last() else { return u32::MAX };
+
+    // A server of an older release ignores `waited_for`, and returns all locks in name order. A
+    // lock without waiters reveals such a server, and so does a page token that is a lock name.
+    let has_lock_without_waiters = page.locks.iter().any(|lock| lock.queue_length == 0);
+    if has_lock_without_waiters || page.next_page_token == last.resource_id {
+        return u32::MAX;
+    }
+
+    // This is the top of the last lock's range: 7 for 4 to 7 waiters.
+    u32::MAX >> last.queue_length.leading_zeros()
 }
 
 /// Requests one page, and applies the `holder` filter again, because the page can contain locks
@@ -324,4 +333,26 @@ fn row(lock: &LockSummary) -> [String; 7] {
         lock.holder_count.to_string(),
         lock.queue_length.to_string(),
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn page_of(queues: [u32; 2], next_page_token: &str) -> ListLocksResponse {
+        let lock = |(name, queue_length): (&str, u32)| LockSummary {
+            resource_id: name.to_owned(),
+            queue_length,
+            ..LockSummary::default()
+        };
+        let locks = ["a", "b"].into_iter().zip(queues).map(lock).collect();
+        ListLocksResponse { locks, next_page_token: next_page_token.to_owned() }
+    }
+
+    #[test]
+    fn a_page_in_name_order_does_not_bound_the_later_queues() {
+        assert_eq!(longest_queue_after(&page_of([9, 5], "3/b")), 7, "in queue order");
+        assert_eq!(longest_queue_after(&page_of([0, 5], "b")), u32::MAX);
+        assert_eq!(longest_queue_after(&page_of([9, 5], "b")), u32::MAX, "all locks have waiters");
+    }
 }
