@@ -15,7 +15,7 @@ use prost::Message;
 use raftlock_proto::peer::peer_server::Peer;
 use raftlock_proto::peer::{self, Envelope};
 use raftlock_proto::reason;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -425,8 +425,7 @@ impl Peer for PeerService {
         };
         let removed = !listed() && member.raft.read_point().await.is_ok() && !listed();
 
-        let leader =
-            member.raft.leadership().borrow().leader.clone().filter(|_| !removed && !listed());
+        let leader = leader_if(&member.raft.leadership(), || !removed && !listed());
         Ok(Response::new(peer::PingReply {
             envelope: member.envelope(request.envelope.as_ref()),
             last_log_index: member.raft.positions().last_log,
@@ -436,6 +435,17 @@ impl Peer for PeerService {
             me: Some(self.0.bootstrap.me().1.clone()),
         }))
     }
+}
+
+/// Returns the current leader if `condition` holds. The condition runs after `leadership` is
+/// unlocked. It may read Raft's metrics, which are locked while `leadership` is being updated, so
+/// the opposite lock order could deadlock.
+fn leader_if(
+    leadership: &watch::Receiver<Leadership>,
+    condition: impl FnOnce() -> bool,
+) -> Option<(u64, peer::Node)> {
+    let leader = leadership.borrow().leader.clone()?;
+    condition().then_some(leader)
 }
 
 async fn receive_snapshot(
@@ -478,4 +488,27 @@ async fn receive_snapshot(
     };
     let _ = replies.send(Ok(done)).await;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_condition_for_reporting_the_leader_does_not_block_a_leadership_update() {
+        let leader = Some((1, Default::default()));
+        let (publisher, leadership) =
+            watch::channel(Leadership { leader: leader.clone(), ..Leadership::default() });
+
+        let can_publish = || {
+            let (done, published) = std::sync::mpsc::channel();
+            std::thread::spawn(move || {
+                publisher.send_modify(|leadership| leadership.term += 1);
+                let _ = done.send(());
+            });
+            published.recv_timeout(Duration::from_secs(10)).is_ok()
+        };
+        assert_eq!(leader_if(&leadership, can_publish), leader);
+        assert_eq!(leader_if(&leadership, || false), None);
+    }
 }
