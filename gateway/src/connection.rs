@@ -92,7 +92,7 @@ impl ClientLoop<'_> {
             }
 
             let unwritable_until = self.outbox.failed_at.map(|since| since + PATIENCE);
-            let idle_until =
+            let idle_deadline =
                 unwritable_until.or(self.anonymous_since.map(|since| since + HANDSHAKE_LIMIT));
             let can_reply = self.outbox.is_empty();
             // Poll the input first, so that an acquire notices if its client has already
@@ -115,8 +115,8 @@ impl ClientLoop<'_> {
                 // Close without an error, which a library would take for the reply to its
                 // next command.
                 () = self.session.reauth_overdue(), if is_idle => return,
-                () = async { sleep_until(idle_until.expect("the precondition")).await },
-                    if is_idle && idle_until.is_some() => {}
+                () = async { sleep_until(idle_deadline.expect("the precondition")).await },
+                    if is_idle && idle_deadline.is_some() => {}
             }
 
             if self.inbox.has_ended() {

@@ -553,13 +553,13 @@ impl ServerStreams {
         match self.endpoints.on_reached(target, accepted.cluster.as_deref(), need.lease.is_none()) {
             Reached::Ours => Ok(accepted),
             Reached::Changed { before } => {
-                let now = &accepted.cluster;
+                let new_cluster = &accepted.cluster;
                 log!(
                     self.log,
                     WARN,
-                    [now],
+                    [new_cluster],
                     before,
-                    now,
+                    now = new_cluster,
                     "all endpoints belong to another cluster; switching to that cluster"
                 );
                 Ok(accepted)

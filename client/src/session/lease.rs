@@ -141,8 +141,8 @@ impl Lease {
     /// Reverts to the last accepted TTL after the cluster has rejected a renewal. Returns whether
     /// the TTL changed.
     pub(crate) fn revert_ttl(&mut self) -> bool {
-        let taken = self.highest_acked.map_or(self.ttl, |(_, renewal)| renewal.ttl);
-        std::mem::replace(&mut self.ttl, taken) != taken
+        let accepted_ttl = self.highest_acked.map_or(self.ttl, |(_, renewal)| renewal.ttl);
+        std::mem::replace(&mut self.ttl, accepted_ttl) != accepted_ttl
     }
 
     pub(crate) fn deadline(&self) -> Option<BootTime> {

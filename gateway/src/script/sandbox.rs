@@ -75,20 +75,22 @@ impl Sandbox {
         drop((0..REFERENCES_MAX).map(|_| lua.create_table()).collect::<mlua::Result<Vec<_>>>()?);
 
         let run = Rc::new(RefCell::new(None::<Run>));
-        let called = run.clone();
-        let metered = run.clone();
+        let run_for_call = run.clone();
+        let run_for_hook = run.clone();
         let call =
             lua.create_function(move |lua, (words, count, is_protected): (Table, usize, bool)| {
                 let words = command_words(&words, count)?;
-                let reply =
-                    called.borrow_mut().as_mut().and_then(|run| run.call(&words, is_protected));
+                let reply = run_for_call
+                    .borrow_mut()
+                    .as_mut()
+                    .and_then(|run| run.call(&words, is_protected));
                 to_lua(lua, reply.ok_or_else(|| Error::runtime("stopped"))?)
             })?;
         let globals = lua.load(include_str!("sandbox.lua")).set_name("=sandbox").call(call)?;
 
         lua.set_global_hook(
             HookTriggers::new().every_nth_instruction(CHECK_INTERVAL),
-            move |_, _| match metered.borrow_mut().as_mut().is_some_and(Run::charge) {
+            move |_, _| match run_for_hook.borrow_mut().as_mut().is_some_and(Run::charge) {
                 true => Ok(VmState::Continue),
                 false => Err(Error::runtime("over budget")),
             },

@@ -91,16 +91,16 @@ impl<K: Ord + Copy, V: Clone> CowMap<K, V> {
         let above = scan.passed.map_or(Bound::Unbounded, Bound::Excluded);
         // Iterate over a single range: in a large map, each separate lookup would cost several
         // cache misses.
-        let mut map = self.map.range((above, Bound::Included(scan.last))).peekable();
+        let mut live = self.map.range((above, Bound::Included(scan.last))).peekable();
 
         loop {
             let saved = scan.before.first_key_value().map(|(key, _)| *key);
-            let flow = match (map.peek(), saved) {
+            let flow = match (live.peek(), saved) {
                 (None, None) => break,
                 (Some((key, value)), saved) if saved.is_none_or(|saved| **key < saved) => {
                     scan.passed = Some(**key);
                     let flow = take(**key, value);
-                    map.next();
+                    live.next();
                     flow
                 }
                 (_, _) => {
@@ -109,7 +109,7 @@ impl<K: Ord + Copy, V: Clone> CowMap<K, V> {
                         .pop_first()
                         .expect("the arms above handle the case without saved entries");
                     scan.passed = Some(key);
-                    map.next_if(|(now, _)| **now == key);
+                    live.next_if(|(live_key, _)| **live_key == key);
                     before.map_or(ControlFlow::Continue(()), |value| take(key, &value))
                 }
             };

@@ -104,7 +104,7 @@ fn server(page: &mut MetricsPage, observed: &Observed) {
         "1 if this server is the leader, otherwise 0.",
         (node.role == "leader").into(),
     );
-    page.known(
+    page.gauge_if_known(
         "raftlock_term",
         "Current Raft term, which increases with every election. Absent until known.",
         status.term as f64,
@@ -229,7 +229,7 @@ fn lock_table(page: &mut MetricsPage, status: &StatusResponse) {
          closer. At 1, new jobs are rejected.",
         f64::from(status.done_marks_percent) / 100.0,
     );
-    page.known(
+    page.gauge_if_known(
         "raftlock_last_token",
         "Most recent fencing token. Each grant increases it by one. Absent until known. Nearly the same \
          on all servers: aggregate with `max`.",
@@ -303,7 +303,7 @@ fn activity(page: &mut MetricsPage, activity: &LockActivity) {
 
 fn clock(page: &mut MetricsPage, status: &StatusResponse) {
     let cluster_time = status.cluster_time_ms as f64 / 1e3;
-    page.known(
+    page.gauge_if_known(
         "raftlock_cluster_time_seconds",
         "Cluster time, the clock that all leases are measured by. While locks are held, its `deriv` \
          should be 1; if it is lower, leases last longer than their TTL. Absent until known.",
@@ -560,7 +560,7 @@ impl MetricsPage {
 
     /// A gauge that is omitted while its value is 0, which means unknown. Reporting the 0 would
     /// make the first real value look like a jump.
-    fn known(&mut self, name: &str, help: &str, value: f64) {
+    fn gauge_if_known(&mut self, name: &str, help: &str, value: f64) {
         self.family("gauge", name, help, (value > 0.0).then(|| (Vec::new(), value)));
     }
 

@@ -94,7 +94,7 @@ struct ProposerState {
     queue: ProposalQueue,
     /// Delayed commands, with the times at which to queue them. All have the same delay, so they
     /// are sorted by time.
-    later: VecDeque<(Instant, Command)>,
+    delayed: VecDeque<(Instant, Command)>,
 }
 
 /// A guard that suspends proposing, while commands continue to queue. It has no effect after the
@@ -205,8 +205,8 @@ impl Proposer {
         command: Command,
     ) -> Result<(), CommandRejected> {
         let mut state = self.0.lock_open()?;
-        if !delay.is_zero() && state.later.len() < QUEUED_COMMANDS_MAX {
-            state.later.push_back((Instant::now() + delay, command));
+        if !delay.is_zero() && state.delayed.len() < QUEUED_COMMANDS_MAX {
+            state.delayed.push_back((Instant::now() + delay, command));
             return Ok(());
         }
         drop(state);
@@ -417,7 +417,7 @@ impl ProposerShared {
     /// proposer is paused.
     fn take(&self, is_due: impl FnOnce(&ProposalQueue) -> bool) -> Option<Taken> {
         let mut state = self.state.lock();
-        while let Some((_, command)) = state.later.pop_front_if(|(at, _)| *at <= Instant::now()) {
+        while let Some((_, command)) = state.delayed.pop_front_if(|(at, _)| *at <= Instant::now()) {
             state.queue.push(&command, Origin::Node, CommandClass::Upkeep);
         }
 

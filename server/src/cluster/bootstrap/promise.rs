@@ -193,12 +193,13 @@ impl Bootstrap {
         serves: bool,
     ) -> Result<HelloReply, StoreError> {
         if let Some(proposal) = proposal {
-            let given =
-                self.promise_to_another().filter(|given| given.cluster_id == proposal.cluster_id);
-            match given {
+            let promised = self
+                .promise_to_another()
+                .filter(|promised| promised.cluster_id == proposal.cluster_id);
+            match promised {
                 // The proposer announces that it has abandoned a proposal by resending it with
                 // `proposer` set to 0.
-                Some(given) if proposal.proposer == 0 => self.drop_promise(&given).await?,
+                Some(promised) if proposal.proposer == 0 => self.drop_promise(&promised).await?,
                 _ => self.promise(proposal).await?,
             }
         }

@@ -308,8 +308,8 @@ impl PeerNetwork {
         Ok(Replies {
             network: self,
             peer,
-            ours,
-            floor,
+            our_vote: ours,
+            acknowledged_index: floor,
             replies,
             pending,
             has_replied: false,
@@ -503,9 +503,9 @@ struct Replies<'s> {
     network: &'s PeerNetwork,
     peer: Peer,
     /// The vote in the requests.
-    ours: Vote,
+    our_vote: Vote,
     /// The last index that the target had acknowledged before the first request.
-    floor: Option<u64>,
+    acknowledged_index: Option<u64>,
     replies: tonic::Streaming<peer::AppendReply>,
     pending: PendingAppends,
     has_replied: bool,
@@ -535,7 +535,8 @@ impl Replies<'_> {
                 let oldest = lock(&self.pending).pop_front();
                 let (_, read) = oldest.ok_or_else(|| rejected(Malformed::Missing("request")))?;
                 self.has_replied = true;
-                let result = network.appended(reply, self.ours, self.floor, read).await?;
+                let result =
+                    network.appended(reply, self.our_vote, self.acknowledged_index, read).await?;
                 Ok(Some((result, self)))
             }
             Ok(None) if self.has_replied && lock(&self.pending).is_empty() => Ok(None),

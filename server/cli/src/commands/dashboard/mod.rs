@@ -170,7 +170,7 @@ impl DashboardServer<'_> {
         &self,
         request: Request<Incoming>,
     ) -> Result<Response<Full<Bytes>>, Infallible> {
-        let (status, kind, body) = match *request.method() {
+        let (status, content_type, body) = match *request.method() {
             Method::GET if is_loopback_host(request.headers()) => {
                 file(request.uri().path(), self.addition.as_ref())
             }
@@ -186,8 +186,7 @@ impl DashboardServer<'_> {
 
         let mut response = Response::new(Full::new(Bytes::from(body)));
         *response.status_mut() = status;
-        let kind = [("content-type", kind)];
-        for (name, value) in HEADERS.into_iter().chain(kind) {
+        for (name, value) in HEADERS.into_iter().chain([("content-type", content_type)]) {
             response
                 .headers_mut()
                 .insert(HeaderName::from_static(name), value.parse().expect("ASCII"));
