@@ -115,6 +115,7 @@ impl ClientLoop<'_> {
                 // Close without an error, which a library would take for the reply to its
                 // next command.
                 () = self.session.reauth_overdue(), if is_idle => return,
+                // This only wakes the loop, whose next iteration enforces the deadline.
                 () = async { sleep_until(idle_deadline.expect("the precondition")).await },
                     if is_idle && idle_deadline.is_some() => {}
             }

@@ -97,7 +97,6 @@ impl Keeper {
         let clock = self.clock.clone();
         let endpoints = self.streams.endpoints.len() as u32;
         let session = ClientSession::new(kind, terms, secret, owner, clock, endpoints);
-
         self.sessions.insert(slot, session);
 
         if kind == LeaseUse::Shared {

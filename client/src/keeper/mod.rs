@@ -743,8 +743,7 @@ impl Keeper {
         }
     }
 
-    /// Handles an open, resume or renewal that the cluster rejected because it is busy or at a
-    /// limit. The stream still works.
+    /// Handles a rejected open, resume or renewal. The stream still works.
     fn on_rejected(&mut self, now: Now, key: Key, session: SessionId, error: OpError) {
         // Only an open or a resume has a key.
         if let Some(slot) = self.by_key.remove(&key) {

@@ -107,7 +107,8 @@ impl Keeper {
             return Some(opened + DELAY_MIN);
         }
 
-        // A resume renews the lease. If replacements kept interrupting it, the lease would expire.
+        // A session cannot renew until its resume completes. If replacements kept interrupting the
+        // resume, the lease would expire.
         if self.sessions.iter().any(|session| session.holds_locks() && !session.is_attached()) {
             return None;
         }

@@ -544,6 +544,8 @@ impl ServerStreams {
         }
     }
 
+    /// Rejects a stream to another cluster, unless the client has no lease and the other endpoints
+    /// confirm the change.
     fn check_cluster(
         &mut self,
         target: &ConnectTarget,

@@ -224,15 +224,15 @@ impl ClientSession {
     }
 
     /// The delay before retrying a rejected operation: what the server requested, capped at a
-    /// quarter of the remaining lease.
+    /// quarter of the remaining lease. The cap is never below [`RETRY_PAUSE`].
     fn retry_delay(&self, now: Now, error: &OpError) -> Duration {
         let pause = error.retry_after.unwrap_or(RETRY_PAUSE);
         self.remaining(now).map_or(pause, |left| pause.min((left / 4).max(RETRY_PAUSE)))
     }
 
-    /// Records a transient rejection. "Busy" shows that the leader is reachable, so the failover
-    /// timeout is reset to at most [`BUSY_LIMIT`] after the first such rejection. "No leader"
-    /// leaves the timeout running.
+    /// Records a rejection. "No leader" leaves the failover timeout running. Any other error shows
+    /// that the leader is reachable, so the timeout is reset to at most [`BUSY_LIMIT`] after the
+    /// first such rejection.
     fn note_rejection(&mut self, now: Now, error: &OpError) {
         self.rejection = Some(error.clone());
         if !error.is_leaderless() {

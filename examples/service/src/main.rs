@@ -78,6 +78,8 @@ async fn main() -> Result<()> {
 
     let listener = tokio::net::TcpListener::bind(address).await?;
     let served = axum::serve(listener, app).with_graceful_shutdown(stop.clone().cancelled_owned());
+
+    // On SIGTERM, a settlement finishes. A sweep is canceled, because the next one repeats it.
     let settlement = repeat("settlement", &stop, async || service.settle(&stop).await);
     let sweep = stop.run_until_cancelled(repeat("sweep", &stop, async || service.sweep().await));
 

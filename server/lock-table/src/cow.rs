@@ -103,6 +103,8 @@ impl<K: Ord + Copy, V: Clone> CowMap<K, V> {
                     live.next();
                     flow
                 }
+                // The saved original replaces the live entry. It is `None` if the key was added
+                // after the scan began.
                 (_, _) => {
                     let (key, before) = scan
                         .before

@@ -217,6 +217,7 @@ impl<'a> Term<'a> {
         });
         self.streams.expect(self.stamp, taken.origins);
 
+        // If renewals are still queued, time must not advance, or their leases could expire.
         let dt_ms = if taken.complete { dt_ms } else { 0 };
         // The state machine version must never decrease, and the table does not reflect an upgrade
         // that is still in flight.

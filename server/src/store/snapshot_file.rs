@@ -65,6 +65,7 @@ impl SnapshotFile {
         Ok(Self { snapshots, garbage, number_next })
     }
 
+    /// Begins or resumes a snapshot. An unfinished snapshot with different `meta` starts over.
     fn begin(
         &mut self,
         db: &Connection,

@@ -217,9 +217,11 @@ impl Bootstrap {
             members,
             promise: state.promise.clone().filter(is_active),
             abandoned: state.abandoned.clone(),
+            // A cluster whose ID is hidden still exists, so the peer must not bootstrap another.
             knows_cluster: state.knows_cluster || !is_open,
             nonce: self.nonce,
             serves,
+            // Among sole members that are probing, the one with the longest log serves.
             asks: (state.disclosure == Disclosure::Probing).then_some(self.last_log),
         })
     }

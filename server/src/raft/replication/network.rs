@@ -513,6 +513,8 @@ struct Replies<'s> {
 }
 
 impl Replies<'_> {
+    /// Waits for the reply to the oldest request. Returns `None` if the stream closes after a reply
+    /// to every request.
     async fn next(mut self) -> RpcResult<Option<(AppendResult<Types>, Self)>> {
         let network = self.network;
         let links = &network.links().links;

@@ -113,6 +113,7 @@ async fn play(args: Args, directory: &Path) -> Result<(), Failure> {
     ))?;
     let mut servers = DemoServers::start(directory).await?;
     let state = Arc::new(DemoState::default());
+
     state.say(format_args!("{} is the leader", servers.leader().await?))?;
     state.say(format_args!("{workers} workers contend for {}", LOCKS.join(", ")))?;
 
@@ -120,6 +121,7 @@ async fn play(args: Args, directory: &Path) -> Result<(), Failure> {
     for number in 1..=workers {
         working.spawn(work(format!("worker-{number}"), servers.endpoints(), state.clone()));
     }
+
     tokio::time::sleep(time / 3).await;
     let leader = servers.leader().await?;
     state.say(format_args!("*** killing the leader, {leader} ***"))?;
@@ -133,6 +135,7 @@ async fn play(args: Args, directory: &Path) -> Result<(), Failure> {
         worked.map_err(|error| Failure::Other(format!("a worker failed: {error}")))??;
     }
     servers.stop().await;
+
     let holds = std::mem::take(&mut *state.holds.lock().expect("the mutex is not poisoned"));
     report(&holds)
 }

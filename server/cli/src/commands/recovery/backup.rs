@@ -43,6 +43,7 @@ pub struct Args {
     stopped: Option<PathBuf>,
 }
 
+/// With `--stopped`, which needs no cluster, an error in `target` is ignored.
 pub async fn execute(args: Args, target: Result<Target, Failure>) -> Result<(), Failure> {
     let save = async |output: &mut dyn Write| match &args.stopped {
         Some(dir) => from_stopped(dir, output).await,
