@@ -42,8 +42,12 @@ fn the_error_reference_is_current() {
     let reasons = table(["Reason", "gRPC code", "Meaning"], reasons);
 
     let source = read("server/src/api/json/error.rs");
-    let arms = source.split_once("fn connect_code").expect("the table of statuses").1.lines();
-    let statuses = arms.filter_map(|arm| Some(http_status_row(arm.split_once("=> (\"")?.1)));
+    let (_, rest) = source.split_once("fn connect_code").expect("the table of statuses");
+    let (arms, _) = rest.split_once("\n}").expect("the end of the function");
+    let statuses = arms.lines().filter_map(|line| {
+        let value = line.rsplit("=> ").next()?.trim_start();
+        Some(http_status_row(value.strip_prefix("(\"")?))
+    });
     let statuses = table(["JSON `code`", "HTTP status"], statuses);
     keep_current("errors.md", REASONS, &format!("{ERRORS}{reasons}{HTTP_STATUSES}{statuses}"));
 }
