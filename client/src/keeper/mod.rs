@@ -755,8 +755,7 @@ impl Keeper {
 
     fn on_attach_rejected(&mut self, now: Now, slot: Slot, error: OpError) {
         let is_open_request = self.session(slot).id().is_none();
-        let is_final = !error.is_transient() && error.retry_after.is_none();
-        if is_open_request && is_final {
+        if is_open_request && error.is_final() {
             self.end_session(slot, Err(error));
         } else {
             self.session(slot).on_attach_rejected(now, &error);

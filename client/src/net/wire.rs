@@ -248,6 +248,11 @@ impl OpError {
             )
     }
 
+    /// Whether a retry cannot succeed: the error is not transient, and the server names no delay.
+    pub(crate) fn is_final(&self) -> bool {
+        !self.is_transient() && self.retry_after.is_none()
+    }
+
     /// Whether the server cannot reach a leader. Another server might, so the timeout that triggers
     /// a failover keeps running after this error.
     pub(crate) fn is_leaderless(&self) -> bool {

@@ -553,8 +553,7 @@ impl ClientSession {
             return Vec::new();
         }
 
-        let is_final = !error.is_transient() && error.retry_after.is_none();
-        if is_final && self.lease.revert_ttl() {
+        if error.is_final() && self.lease.revert_ttl() {
             self.renew_now(now);
             self.note_response();
             return self.take_extends();
