@@ -234,7 +234,6 @@ async fn longest_queues(
 
     loop {
         let page = request_page(&request, target).await?;
-
         let unread_queue_max = longest_queue_after(&page);
 
         locks.extend(page.locks.into_iter().filter(|lock| lock.queue_length > 0));
