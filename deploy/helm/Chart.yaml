@@ -2,7 +2,7 @@ apiVersion: v2
 name: raftlock
 description: A replicated lock service with leases and fencing tokens
 type: application
-version: 0.1.9
-appVersion: "0.1.9"
+version: 0.2.0
+appVersion: "0.2.0"
 kubeVersion: ">=1.25.0-0"
 keywords: [locks, leader-election, raft]
