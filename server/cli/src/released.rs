@@ -1,7 +1,6 @@
-//! Tests that the commands, flags, defaults and exit codes of every release still work, because
+//! Tests that the previous release's commands, flags, defaults and exit codes still work, because
 //! users' scripts depend on them. The test describes the current command line as one fact per line.
-//! That list must contain every line that an earlier release recorded, see
-//! `tests/harness/src/released.rs`.
+//! That list must contain every recorded line; see `tests/harness/src/released.rs`.
 
 use clap::{Arg, ArgAction, Command, CommandFactory};
 use raftlock_harness::released::keeps;

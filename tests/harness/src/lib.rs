@@ -11,7 +11,7 @@
 //! - [`proxy`]: a link between a client and a server that a test can cut.
 //! - [`raw`]: unary calls and session streams without the SDK.
 //! - [`raw_codec`]: a gRPC codec that sends bytes without encoding them.
-//! - [`released`]: checks backward compatibility with earlier releases.
+//! - [`released`]: the previous release's interfaces and binary, and every release's data.
 //! - [`manual`]: reads the documentation, for the tests that keep it in sync with the code.
 
 pub mod batch;

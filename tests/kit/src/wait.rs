@@ -9,9 +9,7 @@ use crate::PATIENCE;
 /// The interval at which a condition is polled.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Asserts that `took` is below `limit`. Only performance tests should assert on elapsed time. This
-/// function is kept because the compatibility suite builds the SDK tests of release b0a9be4, which
-/// call it.
+/// Asserts that `took` is below `limit`. Only performance tests should assert on elapsed time.
 #[track_caller]
 pub fn at_most(what: impl Display, took: Duration, limit: Duration) {
     assert!(took < limit, "{what}: {took:?}, but the limit is {limit:?}");

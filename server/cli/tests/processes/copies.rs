@@ -1,6 +1,7 @@
 //! A restore test boots copies of the servers' disks where they can reach production.
 
 use raftlock_harness::cluster::{copy_dir, eventually};
+use rusqlite::Connection;
 
 use crate::cli_support::{Done, finish, raftlock};
 use crate::readiness::until_readyz_passes;
@@ -94,12 +95,18 @@ async fn data_directories_can_be_moved_one_at_a_time() {
     finish(raftlock(["lock", "held", "--wait=0", &endpoints])).exits(75);
 }
 
-/// Released servers do not store their address, so the copy must find it in the membership.
+/// Old data has no record of the last boot, so the copy must find its address in the membership.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs RELEASED_PROGRAM; tests/compat/upgrade runs it"]
-async fn a_copy_of_a_released_servers_directory_exits_with_74() {
-    let originals = Processes::start_released(3, &[]).await;
-    let mut copies = copy(&originals);
+async fn a_copy_without_a_record_of_its_last_boot_exits_with_74() {
+    let originals = Processes::start(3, &[]).await;
+    let mut copies = eventually("the original has recorded its boot", async || {
+        let copies = copy(&originals);
+        let database = Connection::open(copies.servers[0].data.join("raft.db")).expect("a file");
+        let deleted = database.execute("DELETE FROM value WHERE name = 'node/last_boot'", []);
+        (deleted == Ok(1)).then_some(copies)
+    })
+    .await;
+
     assert_refuses(&mut copies, 0, &originals.servers[0].peer).await;
     originals.ready().await;
 }

@@ -121,14 +121,9 @@ pub async fn next_may_restart(processes: &Processes, tls: Option<&Path>) {
     .await;
 }
 
-/// Waits until the leader has pinged a restarted server, has replicated to it, and can send it a
-/// transfer request. Until then, a leadership transfer can fail in older releases. The cluster must
+/// Waits until the leader has pinged a restarted server and has replicated to it. The cluster must
 /// be appending entries, as it does while a lock is held.
 pub async fn leader_has_reconnected(processes: &Processes, at: usize) {
-    // For this long after a failed dial, 23e4108 and 31d5096 drop a transfer request. Their status
-    // does not show that backoff.
-    const REDIAL_BACKOFF: Duration = Duration::from_millis(200);
-
     let (restarted, leader) = (tokio::time::Instant::now(), processes.leader().await);
     let index = eventually("a status", async || processes.status(leader).await).await.applied_index;
     eventually("the leader reaches the restarted server", async || {
@@ -141,23 +136,19 @@ pub async fn leader_has_reconnected(processes: &Processes, at: usize) {
             .then_some(())
     })
     .await;
-    tokio::time::sleep(REDIAL_BACKOFF).await;
 }
 
-/// A rolling upgrade from an earlier release, then a downgrade. Clients of both versions hold,
+/// A rolling upgrade from the previous release, then a downgrade. Clients of both versions hold,
 /// renew and acquire locks throughout. After each restart, the restarted server and then another
 /// one become the leader, so both versions lead a mixed cluster. Each version also starts from a
 /// snapshot and a `history.db` that the other has written.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a released binary: .ci/run upgrade"]
 async fn servers_of_two_versions_work_together_through_an_upgrade_and_a_downgrade() {
-    let mut help = Command::new(released::program());
-    help.args(["serve", "--help"]);
-    let has_history = finish(help).exits(0).stdout.contains("--history");
     // `--token-floor` sets a minimum for fencing tokens after a disaster. Operators may leave it
     // set, so it must not prevent the downgrade.
-    let mut flags = [PATIENT, &["--snapshot-log-bytes=4096", "--token-floor=1000"]].concat();
-    flags.extend(has_history.then_some("--history=64MiB"));
+    let flags = ["--snapshot-log-bytes=4096", "--token-floor=1000", "--history=64MiB"];
+    let flags = [PATIENT, &flags].concat();
     let mut processes = Processes::start_released(3, &flags).await;
     let binaries = [None, Some(released::program())];
     let endpoints = processes.endpoints();
@@ -217,12 +208,10 @@ async fn servers_of_two_versions_work_together_through_an_upgrade_and_a_downgrad
                 version,
                 "a downgrade must remain possible"
             );
-            if has_history {
-                let line =
-                    format!("history before --json --endpoints {}", processes.servers[at].listen);
-                let history = succeeds(current, &line).json();
-                assert_eq!(history["holds"][0]["owner"], "ann", "{history}");
-            }
+            let line =
+                format!("history before --json --endpoints {}", processes.servers[at].listen);
+            let history = succeeds(current, &line).json();
+            assert_eq!(history["holds"][0]["owner"], "ann", "{history}");
         }
     }
     load.await_progress().await;

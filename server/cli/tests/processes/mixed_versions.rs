@@ -1,10 +1,5 @@
-//! Tests clusters that mix current servers with those of an earlier release. Both kinds take a turn
-//! as the leader.
-//!
-//! If that release supports state machine version 3, its features must work through every server.
-//! Otherwise they must work through none. The features are `--token-floor` (a minimum for fencing
-//! tokens) and two fields of `Renew`. With `at_least_ms`, a renewal can only extend the lease. With
-//! `lease_version`, it can shorten the lease only if no other renewal came in between.
+//! Tests clusters that mix current servers with those of the previous release. Both kinds take a
+//! turn as the leader.
 
 use raftlock_harness::{batch, released};
 use raftlock_proto::v1::batch_operation::Operation;
@@ -17,7 +12,6 @@ use crate::cli_support::{Done, finish, raftlock};
 use crate::support::{PATIENT, Processes};
 
 const MINUTE_MS: i64 = 60_000;
-const FLOOR: u64 = 1 << 60;
 
 fn run(processes: &Processes, line: &str) -> Done {
     let mut command = raftlock(line.split(' '));
@@ -25,8 +19,7 @@ fn run(processes: &Processes, line: &str) -> Done {
     finish(command)
 }
 
-/// A leader of an earlier release rejects the transfer until it has reconnected to a restarted
-/// server, so this retries.
+/// A leader rejects the transfer until it has reconnected to a restarted server, so this retries.
 async fn make_leader(processes: &Processes, at: usize) {
     let transfer = format!("transfer-leader {}", processes.servers[at].name);
     let leads =
@@ -34,39 +27,8 @@ async fn make_leader(processes: &Processes, at: usize) {
     eventually("that server leads", async || leads().await.then_some(())).await;
 }
 
-/// Acquires and renews a new lock through one server. The version 3 fields must have no effect, and
-/// `lease_version` must stay 0.
-async fn ignores_version_3(processes: &Processes, at: usize, name: &str) {
-    let mut client = RaftLockClient::new(processes.channel(at).await.expect("it listens"));
-    let (resource_id, client_id) = (name.to_owned(), "cli-client".to_owned());
-    let hold = RenewRequest {
-        resource_id: resource_id.clone(),
-        client_id: client_id.clone(),
-        ..Default::default()
-    };
-    let lock = LockRequest { resource_id, client_id, ttl_ms: 10 * MINUTE_MS, ..Default::default() };
-    let granted = client.lock(lock).await.expect("a response").into_inner();
-    assert!(
-        granted.success && granted.lease_version == 0 && granted.fencing_token < FLOOR,
-        "{granted:?}"
-    );
-    for (request, remaining_ms) in [
-        (RenewRequest { at_least_ms: 1_000, ..hold.clone() }, 10 * MINUTE_MS),
-        (RenewRequest { at_least_ms: 60 * MINUTE_MS, ..hold.clone() }, 10 * MINUTE_MS),
-        (RenewRequest { ttl_ms: 5 * MINUTE_MS, lease_version: 9, ..hold.clone() }, 5 * MINUTE_MS),
-    ] {
-        let renewed = client.renew(request).await.expect("a response").into_inner();
-        assert_eq!((renewed.remaining_ms, renewed.lease_version), (remaining_ms, 0), "{name}");
-    }
-    run(processes, &format!("renew {name} --ttl 1h --extend-only"))
-        .exits(1)
-        .complains(&["requires state machine version 3"]);
-    let renewed = run(processes, &format!("renew {name} --ttl 4m --json")).exits(0).json();
-    assert_eq!(renewed["remaining_ms"], 4 * MINUTE_MS);
-}
-
-/// Acquires and renews a new lock through one server. The version 3 fields must take effect.
-async fn uses_version_3(processes: &Processes, at: usize, name: &str) {
+/// Acquires a new lock through one server, and extends and shortens its lease.
+async fn changes_a_lease(processes: &Processes, at: usize, name: &str) {
     let mut client = RaftLockClient::new(processes.channel(at).await.expect("it listens"));
     let (resource_id, client_id) = (name.to_owned(), "cli-client".to_owned());
     let hold = RenewRequest {
@@ -89,9 +51,8 @@ async fn uses_version_3(processes: &Processes, at: usize, name: &str) {
     run(processes, &format!("renew {name} --ttl 1h --extend-only")).exits(0);
 }
 
-/// Sends `Batch` calls to one server. If that server implements `Batch` (`has_batch`), they must
-/// succeed even if the leader does not implement it. Otherwise they may fail with `Unimplemented`.
-async fn batches(processes: &Processes, at: usize, name: &str, has_batch: bool) {
+/// Sends a `Batch` call to one server.
+async fn batches(processes: &Processes, at: usize, name: &str) {
     let mut client = RaftLockClient::new(processes.channel(at).await.expect("it listens"));
     let lock = |number| {
         let (resource_id, client_id) = (format!("{name}-{number}"), "batch".to_owned());
@@ -102,33 +63,15 @@ async fn batches(processes: &Processes, at: usize, name: &str, has_batch: bool) 
             ..Default::default()
         })
     };
-    // Call twice: by the second call, a follower has learned whether the leader implements `Batch`.
-    for first in [0, 2] {
-        match batch::outcomes(&mut client, [first, first + 1].map(lock)).await {
-            Ok(all) => {
-                assert!(
-                    all.iter().all(|one| matches!(one, Outcome::Lock(lock) if lock.success)),
-                    "{all:?}"
-                )
-            }
-            Err(error) => {
-                assert_eq!(
-                    (has_batch, error.code()),
-                    (false, tonic::Code::Unimplemented),
-                    "{error}"
-                )
-            }
-        }
-    }
+    let all = batch::outcomes(&mut client, [0, 1].map(lock)).await.expect("a response");
+    assert!(all.iter().all(|one| matches!(one, Outcome::Lock(lock) if lock.success)), "{all:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a released binary: .ci/run upgrade"]
-async fn servers_of_two_versions_use_state_machine_version_3_only_if_both_support_it() {
+async fn servers_of_two_versions_forward_calls_to_each_other() {
     let mut processes = Processes::start_released(3, PATIENT).await;
-    // The release that added state machine version 3 also added `Batch`.
-    let has_version_3 = eventually("a status", async || processes.status(0).await).await.rules >= 3;
-    processes.servers[0].args.push(format!("--token-floor={FLOOR}"));
+    processes.servers[0].args.push(format!("--token-floor={}", 1_u64 << 60));
     // An upgrade of the first server, then its downgrade.
     for (step, binary) in [("upgraded", None), ("downgraded", Some(released::program()))] {
         processes.restart_with(0, binary).await;
@@ -140,12 +83,8 @@ async fn servers_of_two_versions_use_state_machine_version_3_only_if_both_suppor
             }
             for at in 0..3 {
                 let name = format!("{step}-{leader}-{at}");
-                match has_version_3 {
-                    true => uses_version_3(&processes, at, &name).await,
-                    false => ignores_version_3(&processes, at, &name).await,
-                }
-                batches(&processes, at, &name, has_version_3 || (step == "upgraded" && at == 0))
-                    .await;
+                changes_a_lease(&processes, at, &name).await;
+                batches(&processes, at, &name).await;
             }
         }
         // A server exits if the hash of its lock table differs from the leader's, so this proves

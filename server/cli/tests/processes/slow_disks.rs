@@ -16,7 +16,7 @@ use crate::support::Processes;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Bootstraps three servers, of which the first `released` run an earlier release.
+/// Bootstraps three servers, of which the first `released` run the previous release.
 async fn start(fsync: Duration, released: usize) -> (Processes, SlowFsync) {
     let (mut cluster, disks) = (Processes::of(3, &[]), SlowFsync::compile());
     disks.set(fsync);
@@ -178,7 +178,7 @@ async fn grants_resume_within_15_s_with_fsyncs_of_1_s() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "measures real time: .ci/run slow-disks"]
-async fn a_mixed_cluster_fails_over_within_the_limits_of_the_earlier_release() {
+async fn a_mixed_cluster_fails_over_within_the_limits_of_the_previous_release() {
     for released in [1, 2] {
         assert_fails_over(Duration::from_millis(100), released, 4 * SECOND).await;
     }

@@ -69,7 +69,7 @@ impl Processes {
         processes
     }
 
-    /// Like [`Processes::start`], with the binary of an earlier release.
+    /// Like [`Processes::start`], with the binary of the previous release.
     pub async fn start_released(count: usize, flags: &[&str]) -> Processes {
         Processes::start_binary(count, flags, released::program()).await
     }
@@ -240,12 +240,8 @@ impl Processes {
                 shell
             }
         };
-        // Set the thread count explicitly, because its default depends on the machine. Earlier
-        // releases do not have this setting.
-        if server.binary.is_none() || server.binary == Some(chosen_binary()) {
-            command
-                .env("RAFTLOCK_THREADS", std::env::var_os("SERVER_THREADS").unwrap_or("3".into()));
-        }
+        // Set the thread count explicitly, because its default depends on the machine.
+        command.env("RAFTLOCK_THREADS", std::env::var_os("SERVER_THREADS").unwrap_or("3".into()));
         change(&mut command);
         let child = command
             .stdout(log.try_clone().expect("a log file"))

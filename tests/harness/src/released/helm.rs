@@ -1,8 +1,8 @@
-//! Checks that the Helm chart still accepts the values of every release, with the same defaults.
+//! Checks that the Helm chart still accepts the previous release's values, with the same defaults.
 //! Does not need Helm.
 //!
-//! The test describes the chart as lines of text, one per fact. Every line that was recorded for a
-//! release must still be present.
+//! The test describes the chart as lines of text, one per fact. Every recorded line must still
+//! be present.
 
 use serde_json::Value;
 

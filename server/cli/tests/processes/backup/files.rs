@@ -79,17 +79,10 @@ fn a_stopped_server_of_every_release_can_be_backed_up() {
 
 #[tokio::test]
 #[ignore = "needs a released binary: .ci/run upgrade"]
-async fn servers_of_two_versions_give_a_whole_live_backup_or_an_error() {
-    let mut cluster = Processes::start_released(1, &[]).await;
+async fn servers_of_two_versions_give_a_whole_live_backup() {
+    let cluster = Processes::start_released(1, &[]).await;
     run(&cluster, "lock job --metadata k=v").exits(0);
     run(&cluster, "unlock job --keep 1h").exits(0);
-    let help =
-        Command::new(cluster.servers[0].binary()).args(["backup", "--help"]).output().unwrap();
-    if !help.status.success() {
-        run(&cluster, "backup marks").exits(1).complains(&["0.1.4 or later", "--stopped"]);
-        assert!(!directory(&cluster).join("marks").exists());
-        cluster.restart_with(0, None).await;
-    }
     assert_eq!(
         marks_in(&run(&cluster, "backup -").exits(0).stdout)[0]["metadata"],
         json!({ "k": "v" })

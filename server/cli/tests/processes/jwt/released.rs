@@ -1,4 +1,4 @@
-//! Checks that the Rust SDK of an earlier release copes with expiring JWTs and key rotation. The
+//! Checks that the Rust SDK of the previous release copes with expiring JWTs and key rotation. The
 //! test uses that SDK through the release's `raftlock hold` and `raftlock watch` commands.
 //! `.ci/run long-upgrade` runs it.
 

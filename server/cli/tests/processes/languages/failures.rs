@@ -102,15 +102,6 @@ async fn a_ttl_of_30_seconds_survives_an_outage_of_16_seconds() {
     driver.end().await;
 }
 
-/// Runs against servers of an earlier release. The oldest releases support neither long polling
-/// (`answer_ms`) nor `Watch` over JSON, so the client must work without them.
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/conformance/run"]
-async fn locks_and_queue_positions_survive_a_failover_of_released_servers() {
-    survives(Processes::start_released(3, &[]).await, async |cluster, leader| cluster.kill(leader))
-        .await;
-}
-
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn sixteen_workers_keep_mutual_exclusion_through_ten_leader_crashes() {

@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use raftlock_harness::cluster::eventually;
 use tokio::time::sleep_until;
 
 use super::driver::{Driver, start, waiters};
@@ -57,24 +56,6 @@ async fn a_periodic_job_runs_as_soon_as_its_period_is_shortened() {
     assert!((900..600_000).contains(&since_ms), "{since_ms}");
     driver.ask("3", "every report period=1000", "working").await;
     driver.ask("3", "finish", "ran").await;
-}
-
-/// Runs against a server of an earlier release. Before state machine version 3, a server rejects
-/// the `schedule` field. The client must recognize that error message, and retry without the field.
-/// Such a server does not report when the last run started, so `since_ms` is 0.
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client and a released binary: .ci/run upgrade"]
-async fn released_servers_run_jobs_with_or_without_their_schedule() {
-    let cluster = Processes::start_released(1, &[]).await;
-    let mut driver = Driver::start(&cluster.endpoints()).await;
-    driver.ask("1", "every report period=3600000", "working").await;
-    driver.ask("1", "finish", "ran").await;
-    let since_ms = driver.ask("2", "every report period=3600000", "done").await;
-    // No release knows the `marksDone` field.
-    driver.ask("3", "once invoice keep=3600000", "working").await;
-    driver.ask("3", "finish", "ran").await;
-    let version = eventually("a status", async || cluster.status(0).await).await.rules;
-    assert!(version >= 3 || since_ms == "0", "{since_ms}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

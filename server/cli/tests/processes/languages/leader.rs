@@ -244,20 +244,6 @@ async fn one_dns_name_is_enough() {
     driver.end().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client and a released binary: .ci/run upgrade"]
-async fn a_client_finds_the_leader_of_released_servers() {
-    let cluster = Processes::start_released(3, PATIENT).await;
-    let [leader, first, second] = roles(&cluster).await;
-    let endpoints = endpoints(&cluster, &[first, second, leader]);
-    let mut driver = Driver::configured(&endpoints, &[("DRIVER_EVENTS", "print")]).await;
-    let held = driver.hold(3, "ttl=10000").await;
-    moves(&mut driver, &cluster, leader, FIRST_MOVE).await;
-    are_renewed(&sdk(&cluster).await, &held).await;
-    has_reported_no_problem(&mut driver).await;
-    driver.end().await;
-}
-
 mod long {
     use super::*;
 

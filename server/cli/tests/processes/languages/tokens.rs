@@ -1,5 +1,4 @@
-//! How clients handle expiring JWTs, signing key rotation, and rejected auth tokens. Unless noted,
-//! these tests also work with the clients of the release at commit 31d5096.
+//! How clients handle expiring JWTs, signing key rotation, and rejected auth tokens.
 
 use std::fs::File;
 use std::io::Write;
@@ -109,8 +108,7 @@ async fn a_new_client_waits_for_a_key_that_is_not_in_the_file_yet() {
 }
 
 /// The client must check the size itself: the server's HTTP/2 library discards an oversized
-/// request, so the server cannot return a helpful error. Clients of earlier releases lack
-/// this check.
+/// request, so the server cannot return a helpful error.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn the_client_rejects_a_token_that_exceeds_the_header_limit() {
@@ -119,7 +117,6 @@ async fn the_client_rejects_a_token_that_exceeds_the_header_limit() {
     assert!(!output.contains("xxxxxxxx"), "{output}");
 }
 
-/// Clients of earlier releases print the value.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn an_auth_token_in_place_of_a_file_name_is_not_printed() {

@@ -1,4 +1,4 @@
-//! A client keeps working during a rolling upgrade from an earlier release, and during the
+//! A client keeps working during a rolling upgrade from the previous release, and during the
 //! downgrade back to it. `.ci/run upgrade` runs this test with both the current clients and those
 //! of that release.
 
@@ -18,6 +18,11 @@ async fn released_servers_are_upgraded_and_downgraded() {
     driver.ask("watch", "watch busy", "state").await;
 
     for (id, binary) in [("upgrade", None), ("downgrade", Some(released::program()))] {
+        // The requests of jobs have fields of their own.
+        driver.ask("job", &format!("every {id} period=3600000"), "working").await;
+        driver.ask("job", "finish", "ran").await;
+        driver.ask("job-again", &format!("every {id} period=3600000"), "done").await;
+
         let busy = sdk.lock("busy").await.expect("free");
         driver.tell(id, "lock busy");
         waiters(&cluster, 1).await;

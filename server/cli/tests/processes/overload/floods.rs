@@ -67,16 +67,6 @@ pub struct Flood {
 impl Flood {
     /// The connections go to the comma-separated addresses in turn.
     pub fn start(kind: FloodKind, address: &str) -> Flood {
-        Flood::expecting(&["unavailable"], kind, address)
-    }
-
-    /// Floods a released server. Releases can lose leadership under a flood, and then report
-    /// unknown outcomes as `deadline_exceeded`.
-    pub fn start_on_release(kind: FloodKind, address: &str) -> Flood {
-        Flood::expecting(&["unavailable", "deadline_exceeded"], kind, address)
-    }
-
-    fn expecting(error_codes: &'static [&'static str], kind: FloodKind, address: &str) -> Flood {
         let (stop, address) = (CancellationToken::new(), address.to_owned());
         let stopped = stop.clone();
         let thread = std::thread::spawn(move || {
@@ -85,7 +75,7 @@ impl Flood {
                 .build()
                 .expect("a runtime");
             let (requests, rejections) = (AtomicU64::new(0), AtomicU64::new(0));
-            let load = Arc::new(Load { kind, address, error_codes, requests, rejections });
+            let load = Arc::new(Load { kind, address, requests, rejections });
             runtime.block_on(stopped.run_until_cancelled(load.clone().run()));
             load.rejections.load(Ordering::Relaxed)
         });
@@ -103,8 +93,6 @@ impl Flood {
 struct Load {
     kind: FloodKind,
     address: String,
-    /// The errors that an operation in a `Batch` may return.
-    error_codes: &'static [&'static str],
     requests: AtomicU64,
     rejections: AtomicU64,
 }
@@ -184,7 +172,7 @@ impl Load {
                 .iter()
                 .for_each(|at| request[*at..][..UNIQUE.len()].copy_from_slice(unique.as_bytes()));
             stream.write_all(&request).await?;
-            if is_rejected(&mut stream, self.error_codes).await? {
+            if is_rejected(&mut stream).await? {
                 self.back_off().await;
             }
         }
@@ -275,7 +263,7 @@ impl Load {
 
 /// Reads a response, and returns whether the call was rejected, or one of the chunks of a `Batch`
 /// begins with an error.
-async fn is_rejected(stream: &mut BufReader<TcpStream>, error_codes: &[&str]) -> io::Result<bool> {
+async fn is_rejected(stream: &mut BufReader<TcpStream>) -> io::Result<bool> {
     let mut line = String::new();
     while !line.ends_with("\r\n\r\n") {
         if stream.read_line(&mut line).await? == 0 {
@@ -301,10 +289,7 @@ async fn is_rejected(stream: &mut BufReader<TcpStream>, error_codes: &[&str]) ->
         }
         let start = String::from_utf8_lossy(&chunk[..size.min(80)]);
         if start.contains(r#""error""#) {
-            assert!(
-                error_codes.iter().any(|code| start.contains(&format!(r#""code":"{code}""#))),
-                "{start}"
-            );
+            assert!(start.contains(r#""code":"unavailable""#), "{start}");
             is_rejected = true;
         }
     }

@@ -275,13 +275,12 @@ async fn benchmark_throughput_is_at_least_half_of_the_release() {
     for kind in [FloodKind::LargeAcquires, FloodKind::SmallAcquires] {
         let mut rates = [Vec::new(), Vec::new()];
         for _ in 0..3 {
-            let floods = [Flood::start_on_release, Flood::start];
             let binaries = [released::program(), chosen_binary()];
-            for ((rates, binary), start_flood) in rates.iter_mut().zip(binaries).zip(floods) {
+            for (rates, binary) in rates.iter_mut().zip(binaries) {
                 let deployment = Deployment::start(binary).await;
                 let (before, flood) = (
                     deployment.status().await.last_token,
-                    start_flood(kind, deployment.address(0)),
+                    Flood::start(kind, deployment.address(0)),
                 );
                 let began = Instant::now();
                 sleep(DURATION).await;

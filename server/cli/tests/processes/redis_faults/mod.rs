@@ -7,7 +7,7 @@
 //! order        commands that wait for an abandoned command of another connection
 //! pipelined    replies that wait behind a slow command
 //! histories    generated sequences of commands, timeouts and faults, checked for lost locks and rejected releases
-//! versions     gateways and servers of an earlier release beside current ones
+//! versions     gateways and servers of the previous release beside current ones
 //! interceptor  the proxy that loses, delays and duplicates gRPC calls
 //! chaos        random faults under contention, verified by the history checks
 //! contenders   the Redis clients and SDK clients of `chaos`

@@ -1,6 +1,5 @@
 //! A released gateway and a current one serve the same locks, on released and on current servers.
 
-use raftlock_harness::cluster::eventually;
 use raftlock_harness::released;
 
 use super::calls::{EXTEND_TO_ONE_HOUR, RELEASES, SET_NX, call, connect};
@@ -25,16 +24,11 @@ async fn gateways_of_two_versions_exclude_each_other_and_change_each_others_lock
             assert_eq!(call(&mut clients[acquirer], SET_NX).await, Reply::Okay);
             assert_eq!(call(&mut clients[other], SET_NX).await, Reply::Nil);
             assert_eq!(call(&mut clients[other], EXTEND_TO_ONE_HOUR).await, Reply::Integer(1));
-            // On a slow machine, these commands can be too late for an older server's proof of age.
-            // The client then resends them.
-            let mut succeeds = async |at: usize, command: &[&str]| {
-                let mut send = async || call(&mut clients[at], command).await == Reply::Integer(1);
-                eventually("the command succeeds", async || send().await.then_some(())).await;
-            };
-            succeeds(1, &["PEXPIRE", "job", "60000"]).await;
+            let shorten = ["PEXPIRE", "job", "60000"];
+            assert_eq!(call(&mut clients[1], &shorten).await, Reply::Integer(1));
             let remaining = call(&mut connect(&gateways[0]).await, &["PTTL", "job"]).await;
             assert!(matches!(remaining, Reply::Integer(1..=60_000)), "{remaining:?}");
-            succeeds(other, RELEASES[0]).await;
+            assert_eq!(call(&mut clients[other], RELEASES[0]).await, Reply::Integer(1));
         }
     }
 }
