@@ -44,5 +44,5 @@ class Case:
     run: Callable[[Lab], Awaitable[None]]
     #: How many of the `--jobs` the case occupies. Cases with tight limits take more, so that fewer others run beside them.
     weight: int = 1
-    #: What the case needs beyond the server and today's clients: `old-clients`, `released`, `previous`, `nginx`.
+    #: What the case needs beyond the server and today's clients: `previous-clients`, `previous-server`, `nginx`.
     needs: tuple[str, ...] = ()

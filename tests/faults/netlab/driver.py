@@ -36,7 +36,7 @@ class Driver:
 
     @classmethod
     async def start(cls, lab: Lab, client: str, host: Host, env: Mapping[str, str]) -> "Driver":
-        name, command = f"{client}-{next(_numbers)}", (lab.programs.clients | lab.programs.old_clients)[client]
+        name, command = f"{client}-{next(_numbers)}", (lab.programs.clients | lab.programs.previous_clients)[client]
         # A JVM that starts would otherwise starve the servers, which have machines of their own in production.
         driver = cls(lab, client, name, await lab.network.spawn(host, name, ["nice", "-n5", *command], env, piped=True))
         await driver.expect("-", "ready")

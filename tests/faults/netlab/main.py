@@ -21,7 +21,7 @@ from raftlock_harness.namespaces import ISOLATE
 from . import programs
 from .case import Case, Lab, Report, Stuck
 from .network import Network
-from .programs import CLIENTS, OLD_CLIENTS, Programs
+from .programs import CLIENTS, PREVIOUS_CLIENTS, Programs
 from .scenarios import SCENARIOS
 
 #: No case takes half as long, unless it hangs.
@@ -69,18 +69,18 @@ def main() -> int:
 
 def parse_arguments() -> argparse.Namespace:
     def clients(text: str) -> list[str]:
-        if unknown := set(text.split(",")) - {*CLIENTS, *OLD_CLIENTS}:
+        if unknown := set(text.split(",")) - {*CLIENTS, *PREVIOUS_CLIENTS}:
             raise argparse.ArgumentTypeError(f"unknown client {unknown.pop()!r}")
         return text.split(",")
 
-    every_client = [*CLIENTS, *OLD_CLIENTS]
+    every_client = [*CLIENTS, *PREVIOUS_CLIENTS]
     parser = argparse.ArgumentParser(prog="tests/faults/network", description="Tests servers and clients on slow and faulty networks.")
     add = parser.add_argument
     add("scenarios", nargs="+", choices=[*SCENARIOS, "all"], metavar="SCENARIO", help=f"{', '.join(SCENARIOS)}, or all")
     add("--only", default="", metavar="REGEX", help="run only the cases whose names match")
     add("--list", action="store_true", help="print the names of the cases, and run nothing")
     add("--server", type=Path, default=RAFTLOCK, metavar="BINARY", help="default: $RAFTLOCK_PROGRAM or target/debug/raftlock")
-    add("--released", type=Path, metavar="BINARY", help=f"the server of {programs.RELEASE}; default: tests/compat/build")
+    add("--previous", type=Path, metavar="BINARY", help="the server of the previous release; default: tests/compat/build")
     add("--clients", type=clients, default=every_client, metavar="A,B", help=f"default: {','.join(every_client)}")
     add("--no-build", action="store_true", help="use target/debug as it is, without running tests/harness/build")
     add("--jobs", type=int, default=2 * len(os.sched_getaffinity(0)), metavar="N", help="concurrent cases; default: two per CPU")
@@ -98,12 +98,10 @@ def prepare(arguments: argparse.Namespace, needs: set[str], directory: Path) -> 
     for client in arguments.clients:
         if client in CLIENTS:
             prepared.clients[client] = programs.build_driver(client, directory)
-        elif "old-clients" in needs:
-            prepared.old_clients[client] = programs.build_driver(client, directory)
-    if "released" in needs:
-        prepared.released_server = str(arguments.released.resolve()) if arguments.released else programs.build_released_server()
-    if "previous" in needs:
-        prepared.previous_server = programs.build_released_server(programs.PREVIOUS)
+        elif "previous-clients" in needs:
+            prepared.previous_clients[client] = programs.build_driver(client, directory)
+    if "previous-server" in needs:
+        prepared.previous_server = str(arguments.previous.resolve()) if arguments.previous else programs.build_previous_server()
     return prepared
 
 

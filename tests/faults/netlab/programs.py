@@ -13,12 +13,10 @@ from raftlock_harness import ROOT
 BUILT = ROOT / "target/debug"
 CACHE = ROOT / "target/network"
 
-#: The release whose servers and clients are compared with today's.
-RELEASE = "31d5096"
-#: The last release whose leader does not yield early. Its servers follow one of today's.
-PREVIOUS = "f6dfd27"
+#: The commit of the previous release, whose servers and clients must work with today's.
+PREVIOUS = (ROOT / "tests/compat/previous").read_text().strip()
 CLIENTS = ("rust", "python", "go", "javascript", "java")
-OLD_CLIENTS = tuple(f"{language}-{RELEASE}" for language in ("go", "javascript", "java"))
+PREVIOUS_CLIENTS = ("go-previous", "javascript-previous", "java-previous")
 
 
 @dataclass
@@ -26,8 +24,7 @@ class Programs:
     server: str
     #: The command of each client's driver.
     clients: dict[str, list[str]] = field(default_factory=dict)
-    old_clients: dict[str, list[str]] = field(default_factory=dict)
-    released_server: str | None = None
+    previous_clients: dict[str, list[str]] = field(default_factory=dict)
     previous_server: str | None = None
 
 
@@ -38,7 +35,7 @@ def build_workspace() -> None:
 def build_driver(client: str, directory: Path) -> list[str]:
     """Builds a client's driver into `directory`, and returns its command."""
     language, _, release = client.partition("-")
-    source, output = released_source() if release else ROOT, directory / client
+    source, output = previous_source() if release else ROOT, directory / client
     match language:
         case "rust":
             return [str(shutil.copy(BUILT / "driver", output))]
@@ -60,13 +57,13 @@ def build_driver(client: str, directory: Path) -> list[str]:
     raise ValueError(f"unknown client {client}")
 
 
-def released_source() -> Path:
-    source = CACHE / RELEASE
+def previous_source() -> Path:
+    source = CACHE / PREVIOUS
     if not source.exists():
         # Renamed when complete, so that an interrupted run leaves no partial copy behind.
-        partial = CACHE / f"{RELEASE}.{os.getpid()}"
+        partial = CACHE / f"{PREVIOUS}.{os.getpid()}"
         partial.mkdir(parents=True)
-        archive = subprocess.run(["git", "archive", RELEASE], cwd=ROOT, check=True, stdout=subprocess.PIPE).stdout
+        archive = subprocess.run(["git", "archive", PREVIOUS], cwd=ROOT, check=True, stdout=subprocess.PIPE).stdout
         subprocess.run(["tar", "-xC", partial], input=archive, check=True)
         try:
             partial.rename(source)
@@ -75,8 +72,8 @@ def released_source() -> Path:
     return source
 
 
-def build_released_server(commit: str = RELEASE) -> str:
-    return subprocess.run([ROOT / "tests/compat/build", commit], check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
+def build_previous_server() -> str:
+    return subprocess.run([ROOT / "tests/compat/build", PREVIOUS], check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
 
 
 def find_go() -> str:

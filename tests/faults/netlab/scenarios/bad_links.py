@@ -116,7 +116,7 @@ async def large_entries(lab: Lab, round_trip_ms: int) -> None:
 CASES = [
     *(Case(f"current/{fault}", partial(leader_is_cut_off, fault=fault, with_previous=False), weight=4) for fault in FAULTS),
     *(
-        Case(f"previous/{fault}", partial(leader_is_cut_off, fault=fault, with_previous=True), weight=4, needs=("previous",))
+        Case(f"previous/{fault}", partial(leader_is_cut_off, fault=fault, with_previous=True), weight=4, needs=("previous-server",))
         for fault in FAULTS
     ),
     Case("ordinary/brief-outages", brief_outages),

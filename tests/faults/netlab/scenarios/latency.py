@@ -3,7 +3,7 @@
 Each case starts cold, idles for 30 s with no lock held, and then kills, freezes and partitions one leader each. Between faults there is
 no election and no 2 s without a grant or a read. A failover takes at most 4 s. No lock with a TTL of 10 s is lost.
 
-On a fast network, failover is no slower than with the released server, and a pause of 500 ms causes no election.
+On a fast network, failover is no slower than with the previous release, and a pause of 500 ms causes no election.
 """
 
 import asyncio
@@ -111,10 +111,10 @@ async def fast_failover(lab: Lab, how: Fault) -> None:
         return statistics.median(seconds)
 
     # Concurrently, so that both see the same load on the machine.
-    clusters = Cluster(lab), Cluster(lab, prefix="old", binary=lab.programs.released_server)
-    today, released = await asyncio.gather(*map(median_failover, clusters))
-    lab.report.show("", "released s", released)
-    lab.report.at_most("", "today s", today, released + FAST_TOLERANCE)
+    clusters = Cluster(lab), Cluster(lab, prefix="old", binary=lab.programs.previous_server)
+    today, previous = await asyncio.gather(*map(median_failover, clusters))
+    lab.report.show("", "previous s", previous)
+    lab.report.at_most("", "today s", today, previous + FAST_TOLERANCE)
 
 
 async def pauses(lab: Lab) -> None:
@@ -142,6 +142,6 @@ async def pauses(lab: Lab) -> None:
 CASES = [
     *(Case(f"{size}-servers-{ms}ms", partial(slow_cluster, size=size, round_trip_ms=ms)) for ms in (20, 45, 100, 200) for size in (3, 5)),
     *(Case(f"{size}-servers-fsync-100ms", partial(slow_cluster, size=size, fsync_ms=100)) for size in (3, 5)),
-    *(Case(f"fast/{how}", partial(fast_failover, how=how), needs=("released",)) for how in (Fault.KILLED, Fault.FROZEN)),
+    *(Case(f"fast/{how}", partial(fast_failover, how=how), needs=("previous-server",)) for how in (Fault.KILLED, Fault.FROZEN)),
     Case("pause/500ms", pauses),
 ]

@@ -1,7 +1,7 @@
 """Clients know only the address of a TCP load balancer, with or without health checks.
 
 While the server that they are connected to is killed, frozen or partitioned from its peers, all clients keep their locks (TTL 30 s),
-their places in a queue and their watches. The released Go, JavaScript and Java clients keep their locks through a partition. An outage of
+their places in a queue and their watches. The previous release's clients keep their locks through a partition. An outage of
 all servers for 10 s loses no lock.
 """
 
@@ -48,7 +48,7 @@ class Site:
         return cls(cluster, balancer, apps, await cluster.start_all())
 
     async def start_clients(self, lab: Lab) -> list[Driver]:
-        clients = [*lab.programs.clients, *lab.programs.old_clients]
+        clients = [*lab.programs.clients, *lab.programs.previous_clients]
         return await Driver.start_each(lab, clients, self.apps, self.cluster.client_env(through=self.balancer.host))
 
 
@@ -63,7 +63,7 @@ async def server_fails(lab: Lab, kind: str, role: str, how: Fault = Fault.PARTIT
     drivers = await site.start_clients(lab)
     current = [driver for driver in drivers if driver.client in lab.programs.clients]
     queue = await Queue.start(cluster, "queue", current)
-    # The waits and watches of released clients need not survive, but they keep connections open, which must not cost a lock.
+    # The waits and watches of previous clients need not survive, but they keep connections open, which must not cost a lock.
     await Queue.start(cluster, "old-queue", [driver for driver in drivers if driver not in current], rounds=1)
     watchers = await Watchers.start(cluster, drivers)
     holders = await Holders.start(cluster, drivers, TTL)
@@ -107,7 +107,7 @@ async def outage(lab: Lab, kind: str, cause: str) -> None:
 
 
 def needs(kind: str) -> tuple[str, ...]:
-    return ("old-clients", "nginx") if kind == "nginx" else ("old-clients",)
+    return ("previous-clients", "nginx") if kind == "nginx" else ("previous-clients",)
 
 
 OUTAGES = [("service", "killed"), ("service", "no-quorum"), ("haproxy", "no-quorum"), ("haproxy-checks", "killed"), ("nginx", "killed")]
