@@ -1,8 +1,8 @@
 """Clients know only the address of a TCP load balancer, with or without health checks.
 
 While the server that they are connected to is killed, frozen or partitioned from its peers, all clients keep their locks (TTL 30 s),
-their places in a queue and their watches. The previous release's clients keep their locks through a partition. An outage of
-all servers for 10 s loses no lock.
+their places in a queue and their watches. An outage of all servers for 10 s loses no lock. Partitions and outages also include the Go,
+JavaScript and Java clients of the previous release.
 """
 
 import asyncio
@@ -61,10 +61,7 @@ async def server_fails(lab: Lab, kind: str, role: str, how: Fault = Fault.PARTIT
 
     await site.balancer.route_to([server])
     drivers = await site.start_clients(lab)
-    current = [driver for driver in drivers if driver.client in lab.programs.clients]
-    queue = await Queue.start(cluster, "queue", current)
-    # The waits and watches of previous clients need not survive, but they keep connections open, which must not cost a lock.
-    await Queue.start(cluster, "old-queue", [driver for driver in drivers if driver not in current], rounds=1)
+    queue = await Queue.start(cluster, "queue", drivers)
     watchers = await Watchers.start(cluster, drivers)
     holders = await Holders.start(cluster, drivers, TTL)
     await site.balancer.route_to(cluster.hosts)
@@ -74,12 +71,11 @@ async def server_fails(lab: Lab, kind: str, role: str, how: Fault = Fault.PARTIT
         await asyncio.sleep(OBSERVATION)
         lost = await holders.lost(majority)
         displaced, watching = await asyncio.gather(queue.drain(majority), watchers.see_a_change(majority))
-    for driver in drivers if how == Fault.PARTITIONED else current:
+    for driver in drivers:
         client = driver.client
         lab.report.at_most(client, "locks lost", lost[client], 0)
-        if driver in current:
-            lab.report.at_most(client, "places lost", displaced[client], 0)
-            lab.report.check(client, "watch", "works" if watching[client] else "dead", watching[client], "a report of the change")
+        lab.report.at_most(client, "places lost", displaced[client], 0)
+        lab.report.check(client, "watch", "works" if watching[client] else "dead", watching[client], "a report of the change")
 
 
 async def outage(lab: Lab, kind: str, cause: str) -> None:
