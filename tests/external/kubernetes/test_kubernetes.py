@@ -62,8 +62,6 @@ def prepare(names: list[str], config: pytest.Config, directory: Path) -> tools.P
     if not config.getoption("--no-build"):
         build_workspace()
     released = {}
-    if "released-servers" in names:
-        released[tools.RELEASE] = config.getoption("--released") or build_release(tools.RELEASE)
     if "rollouts" in names:
         released[tools.NEWEST_RELEASE] = build_release(tools.NEWEST_RELEASE)
     tools.build_images(directory / "images", RAFTLOCK, released)

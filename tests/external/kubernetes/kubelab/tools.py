@@ -16,12 +16,12 @@ BIN = TOOLS / "kubernetes/bin"
 HELMS = {"4": BIN / "helm", "3": TOOLS / "helm3/bin/helm"}
 PROMETHEUS = TOOLS / "prometheus/bin/prometheus"
 
-#: The release whose manifests and servers the chart adopts.
+#: The release whose manifests the chart adopts.
 RELEASE = "31d5096"
 #: The release that the `rollouts` scenario upgrades from.
 NEWEST_RELEASE = (ROOT / "tests/compat/commits").read_text().split()[-1]
 
-#: The repository of the servers' image. Those two tags have the released binaries, and `broken` exits at once.
+#: The repository of the servers' image. That tag has the released binary, and `broken` exits at once.
 REPOSITORY = "registry.example.com/raftlock"
 
 

@@ -8,31 +8,14 @@ from raftlock_harness import ROOT
 from .. import api
 from ..lab import STATEFUL_SET, Lab, kubectl, servers
 from ..support import mentions, refused, run, same, until
-from ..tools import RELEASE, REPOSITORY
+from ..tools import RELEASE
 from .tokens import INVALID_ACL, INVALID_ACL_ERROR, set_acl
 from .upgrade import OVERRIDE, check_image
 
 
-def of_released_manifests(lab: Lab) -> None:
-    """With today's servers, because building the released ones takes too long for CI."""
-    adopt(lab, manifests(lab, RELEASE, tag="old"))
-
-
-def of_released_servers(lab: Lab) -> None:
-    adopt(lab, manifests(lab, RELEASE, tag=RELEASE))
-
-    lab.step("downgrade: the hook keeps the new image")
-    # These servers are ready before the leader can reach them, so a rollout to them keeps the quorum only without a DNS cache.
-    lab.kubelet.dns.cache_seconds = 0
-    lab.values |= {"image.tag": RELEASE, "upgradeCheck.image": f"{REPOSITORY}:first"}
-    with lab.stops(servers(3)):
-        lab.upgrade()
-    check_image(lab, RELEASE)
-    lab.check_lock()
-
-
-def adopt(lab: Lab, plain: Path) -> None:
-    cluster_id = install_plain(lab, plain)
+def of_previous_manifests(lab: Lab) -> None:
+    """With today's servers. The `rollouts` scenario upgrades those of the previous release."""
+    cluster_id = install_plain(lab, manifests(lab, RELEASE, tag="old"))
 
     lab.step("adoption is refused without --take-ownership, with an invalid ACL file, and while a server is down")
     mentions(lab.refused_upgrade(), "invalid ownership metadata")
