@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from kubelab import tools
 from kubelab.scenarios import SCENARIOS, TIMED, chart
-from netlab.programs import build_driver, build_workspace
+from netlab.programs import build_driver, build_previous_server, build_workspace
 from raftlock_harness import RAFTLOCK, ROOT, run
 from raftlock_harness.namespaces import ISOLATE
 
@@ -61,19 +61,15 @@ def prepare(names: list[str], config: pytest.Config, directory: Path) -> tools.P
     directory.mkdir()
     if not config.getoption("--no-build"):
         build_workspace()
-    released = {}
+    servers = {"raftlock": RAFTLOCK}
     if "rollouts" in names:
-        released[tools.NEWEST_RELEASE] = build_release(tools.NEWEST_RELEASE)
-    tools.build_images(directory / "images", RAFTLOCK, released)
+        servers["previous"] = Path(build_previous_server())
+    tools.build_images(directory / "images", servers)
     # The Rust client holds the lock in every scenario.
     languages = ["rust", *(config.getoption("--clients") if {"clients", "key-rotation", *TIMED} & set(names) else [])]
     clients = {client: build_driver(client, directory) for client in dict.fromkeys(languages)}
     suite = str(shutil.copy(process_tests(), directory)) if "key-rotation" in names else ""
     return tools.Programs(str(directory / "images"), str(tools.HELMS[config.getoption("--helm")]), clients, suite)
-
-
-def build_release(commit: str) -> Path:
-    return Path(subprocess.check_output([ROOT / "tests/compat/build", commit], text=True).strip())
 
 
 def process_tests() -> str:

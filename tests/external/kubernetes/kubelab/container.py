@@ -15,7 +15,7 @@ from raftlock_harness.namespaces import Host
 
 from .api import OPENER
 from .support import Json, check, spawn
-from .tools import NEWEST_RELEASE, REPOSITORY
+from .tools import REPOSITORY
 
 #: Stands in for a container's cgroup: Linux shares the CPUs by session first, and then by priority. Helm and the control plane must not
 #: stall the servers, and the servers must not stall a hook or a command in their pod.
@@ -37,7 +37,7 @@ class Image:
         check(repository == REPOSITORY, f"there is no image {reference}")
         final_stage = (ROOT / "Dockerfile").read_text().rpartition("\nFROM ")[2].replace("\\\n", " ")
         env = dict(pair.split("=", 1) for line in re.findall(r"(?m)^ENV (.*)", final_stage) for pair in line.split())
-        root = images / (tag if tag in (NEWEST_RELEASE, "broken") else "raftlock")
+        root = images / (tag if tag in ("previous", "broken") else "raftlock")
         return Image(root, env, ["raftlock"], re.findall(r"(?m)^USER (.*)", final_stage)[0])
 
 

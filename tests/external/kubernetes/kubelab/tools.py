@@ -16,18 +16,13 @@ BIN = TOOLS / "kubernetes/bin"
 HELMS = {"4": BIN / "helm", "3": TOOLS / "helm3/bin/helm"}
 PROMETHEUS = TOOLS / "prometheus/bin/prometheus"
 
-#: The release whose manifests the chart adopts.
-RELEASE = "31d5096"
-#: The release that the `rollouts` scenario upgrades from.
-NEWEST_RELEASE = (ROOT / "tests/compat/commits").read_text().split()[-1]
-
-#: The repository of the servers' image. That tag has the released binary, and `broken` exits at once.
+#: The repository of the servers' image. The tag `previous` has the previous release, `broken` exits at once, and any other is today's.
 REPOSITORY = "registry.example.com/raftlock"
 
 
 @dataclass
 class Programs:
-    #: Has the root directory of each image: `raftlock`, `broken`, `curl`, and each release's commit.
+    #: Has the root directory of each image: `raftlock`, `broken`, `curl` and, if a selected scenario runs it, `previous`.
     images: str
     helm: str
     #: The command of each client's driver.
@@ -40,9 +35,9 @@ class Programs:
         return Path(self.images, "raftlock/usr/local/bin/raftlock")
 
 
-def build_images(directory: Path, server: Path, released: dict[str, Path]) -> None:
+def build_images(directory: Path, servers: dict[str, Path]) -> None:
     """Copies the binaries, so that a build during the run does not change the servers under test."""
-    for name, binary in {"raftlock": server, "broken": Path("/bin/false"), **released}.items():
+    for name, binary in {**servers, "broken": Path("/bin/false")}.items():
         build_image(directory / name, {"usr/local/bin/raftlock": binary})
     programs = ("sh", "curl", "cat", "grep", "mv", "sleep")
     build_image(directory / "curl", {f"usr/local/bin/{name}": Path(shutil.which(name) or name) for name in programs})

@@ -3,19 +3,19 @@
 import re
 from pathlib import Path
 
+from netlab.programs import PREVIOUS
 from raftlock_harness import ROOT
 
 from .. import api
 from ..lab import STATEFUL_SET, Lab, kubectl, servers
 from ..support import mentions, refused, run, same, until
-from ..tools import RELEASE
 from .tokens import INVALID_ACL, INVALID_ACL_ERROR, set_acl
 from .upgrade import OVERRIDE, check_image
 
 
 def of_previous_manifests(lab: Lab) -> None:
     """With today's servers. The `rollouts` scenario upgrades those of the previous release."""
-    cluster_id = install_plain(lab, manifests(lab, RELEASE, tag="old"))
+    cluster_id = install_plain(lab, manifests(lab, PREVIOUS, tag="old"))
 
     lab.step("adoption is refused without --take-ownership, with an invalid ACL file, and while a server is down")
     mentions(lab.refused_upgrade(), "invalid ownership metadata")

@@ -13,7 +13,6 @@ from ..container import CPU_REQUEST
 from ..driver import Driver
 from ..lab import Lab, kubectl, servers
 from ..support import PATIENCE, check, in_background, same
-from ..tools import NEWEST_RELEASE
 from .upgrade import check_image
 
 TTL_MS = 10_000
@@ -22,8 +21,8 @@ GRANT_INTERVAL_SECONDS = 0.2
 
 
 def during_rollouts(lab: Lab) -> None:
-    install_with_default_timing(lab, NEWEST_RELEASE)
-    for old, new in ((NEWEST_RELEASE, "first"), ("first", "second")):
+    install_with_default_timing(lab, "previous")
+    for old, new in (("previous", "first"), ("first", "second")):
         lab.step(f"upgrade from {old} to {new}")
         with stays_available(lab), lab.stops(servers(3)):
             lab.upgrade(f"--set=image.tag={new}")
