@@ -1,19 +1,16 @@
 """What the chart renders for each value. Needs no cluster."""
 
 import shutil
-import tarfile
 from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 import yaml
-from kubelab.scenarios.chart import ADDITIONS, EVERYTHING, HELM
+from kubelab.scenarios.chart import EVERYTHING, HELM
 from kubelab.support import Json, mentions, refused, run
 from kubelab.tools import CHART
+from netlab.programs import previous_source
 from raftlock_harness import ROOT
-
-#: The first release with a chart.
-RELEASE = "b0a9be4"
 
 #: By `KIND/NAME`.
 Objects = dict[str, Json]
@@ -40,22 +37,21 @@ def containers(objects: Objects) -> list[Json]:
 
 @pytest.fixture(scope="module")
 def everything() -> Objects:
-    objects = render(EVERYTHING + ADDITIONS)
+    objects = render(EVERYTHING)
     assert pods(objects).keys() == WORKLOADS
     return objects
 
 
 @pytest.fixture(scope="module")
-def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    directory = tmp_path_factory.mktemp(RELEASE)
-    run("git", "-C", ROOT, "archive", "--output", directory / "deploy.tar", RELEASE, "deploy")
-    with tarfile.open(directory / "deploy.tar") as archive:
-        archive.extractall(directory)
+def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The chart of the previous release."""
+    directory = tmp_path_factory.mktemp("previous")
+    shutil.copytree(previous_source() / "deploy/helm", directory / "deploy/helm", symlinks=True)
     # The version is the default image tag.
     shutil.copy(CHART / "Chart.yaml", directory / "deploy/helm")
     # The alerts and the Grafana dashboard change independently of the chart.
     for name in ("grafana", "prometheus"):
-        shutil.copytree(ROOT / "deploy" / name, directory / "deploy" / name, dirs_exist_ok=True)
+        shutil.copytree(ROOT / "deploy" / name, directory / "deploy" / name)
     return directory / "deploy/helm"
 
 
@@ -68,24 +64,17 @@ def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
     ],
     ids=["defaults", "everything", "own-registry"],
 )
-def test_existing_values_render_the_same_objects(released: Path, values: list[str]) -> None:
-    flags = ["--no-hooks", f"--values={released}/values.yaml"]
-    expected, actual = render(values, *flags, chart=released), render(values, *flags)
-    expected["Service/raftlock-peers"]["spec"]["ports"].append({"name": "clients", "port": 50051})
-    if certificate := expected.get("Certificate/raftlock"):
-        certificate["spec"]["dnsNames"][2:3] = ["raftlock.locks", "raftlock.locks.svc", "raftlock.locks.svc.cluster.local"]
-    assert actual == expected
+def test_existing_values_render_the_same_objects(previous: Path, values: list[str]) -> None:
+    flags = ["--no-hooks", f"--values={previous}/values.yaml"]
+    assert render(values, *flags) == render(values, *flags, chart=previous)
 
 
-def test_reuse_values_works_without_the_new_defaults(released: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("values", [[], EVERYTHING], ids=["defaults", "everything"])
+def test_reuse_values_works_with_the_defaults_of_the_previous_release(previous: Path, values: list[str], tmp_path: Path) -> None:
     """`helm upgrade --reuse-values` replaces values.yaml with that of the installed chart."""
     shutil.copytree(CHART, tmp_path, dirs_exist_ok=True)
-    shutil.copy(released / "values.yaml", tmp_path)
-    assert render(EVERYTHING, chart=tmp_path) == render(EVERYTHING)
-    expected = render(EVERYTHING + ADDITIONS)
-    for name in ("redis", "dashboard"):
-        pods(expected)[f"Deployment/raftlock-{name}"]["spec"]["containers"][0]["resources"] = {}
-    assert render(EVERYTHING + ADDITIONS, chart=tmp_path) == expected
+    shutil.copy(previous / "values.yaml", tmp_path)
+    assert render(values, chart=tmp_path) == render(values)
 
 
 def test_all_objects_match_the_kubernetes_schemas(everything: Objects, tmp_path: Path) -> None:
@@ -147,7 +136,7 @@ def test_extra_volumes_are_mounted_in_the_server(everything: Objects) -> None:
 
 
 def test_the_registry_and_the_pull_policy_apply_to_every_image() -> None:
-    objects = render([*EVERYTHING, *ADDITIONS, "global.imageRegistry=mirror.example.com,image.tag=a,upgradeCheck.image=team/raftlock:2"])
+    objects = render([*EVERYTHING, "global.imageRegistry=mirror.example.com,image.tag=a,upgradeCheck.image=team/raftlock:2"])
     images = ("raftlock:a", "team/raftlock:2", "curlimages/curl:8.11.1")
     assert {(one["image"], one["imagePullPolicy"]) for one in containers(objects)} == {
         (f"mirror.example.com/{i}", "Always") for i in images
@@ -157,7 +146,7 @@ def test_the_registry_and_the_pull_policy_apply_to_every_image() -> None:
 def test_every_container_can_be_given_a_cpu_limit() -> None:
     """A ResourceQuota on `limits.cpu` rejects a pod if any of its containers has none."""
     parts = ("", "serviceAccountTokens.", "gateway.", "dashboard.", "upgradeCheck.")
-    objects = render([*EVERYTHING, *ADDITIONS, *(f"{part}resources.limits.cpu=750m" for part in parts)])
+    objects = render([*EVERYTHING, *(f"{part}resources.limits.cpu=750m" for part in parts)])
     assert {name for name, one in objects.items() if "template" in one.get("spec", {})} == WORKLOADS
     assert [one["name"] for one in containers(objects) if one["resources"]["limits"].get("cpu") != "750m"] == []
 
@@ -168,7 +157,7 @@ def test_the_hooks_have_a_cpu_limit_by_default(everything: Objects) -> None:
 
 
 def test_a_chosen_user_applies_to_every_container() -> None:
-    objects = render([*EVERYTHING, *ADDITIONS, "podSecurityContext.runAsUser=2000"])
+    objects = render([*EVERYTHING, "podSecurityContext.runAsUser=2000"])
     assert {pod["spec"]["securityContext"]["runAsUser"] for pod in pods(objects).values()} == {2000}
     assert not any("runAsUser" in one["securityContext"] for one in containers(objects))
 

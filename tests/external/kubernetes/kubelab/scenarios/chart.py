@@ -22,10 +22,6 @@ EVERYTHING = [
     "tls.certManager.enabled=true,tls.certManager.issuerRef.name=ca,tls.certManager.extraDnsNames={locks.example.com}",
     "serviceAccountTokens.enabled=true,oidcIssuers[0].issuer=https://login.example.com,oidcIssuers[0].configMap=a,oidcIssuers[0].key=b",
     "monitoring.podMonitor.enabled=true,monitoring.alerts.enabled=true,monitoring.dashboard.enabled=true",
-]
-
-#: The values that the chart of b0a9be4 lacks.
-ADDITIONS = [
     "gateway.enabled=true,dashboard.enabled=true,tls.caBundle.configMap=bundle,aclRequired=true,image.pullPolicy=Always",
     "commonLabels.team=locks,podLabels.tier=core,serviceAccount.create=true,service.type=LoadBalancer,service.annotations.a=b",
     "affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms[0].matchExpressions[0].key=pool",
@@ -67,7 +63,7 @@ OPTIONAL = [
 def check_chart() -> None:
     for helm in HELMS.values():
         run(helm, "lint", "--strict", CHART)
-        run(helm, "lint", "--strict", CHART, *(f"--set={values}" for values in EVERYTHING + ADDITIONS))
+        run(helm, "lint", "--strict", CHART, *(f"--set={values}" for values in EVERYTHING))
         nulls = [f"--set={name}=null" for name in OPTIONAL]
         same(run(helm, "template", CHART, *nulls), run(helm, "template", CHART), "the chart with null values")
     for values, word in INVALID.items():
