@@ -84,10 +84,8 @@ spec:
               `kubectl -n {{ .Release.Namespace }} delete secret -l owner=helm,name={{ .Release.Name }},status=pending-rollback`.
               Run that first. Then fix the problem, and run `helm -n {{ .Release.Namespace }} rollback {{ .Release.Name }} REVISION`,
               always with a revision from `helm history`. To proceed anyway, which can cost the quorum, add `--no-hooks`.
-          # A failed rollout leaves this pod unready. The controller stops no other pod until this one is ready again.
-          # A variable instead of a flag, so that an older image ignores it.
-          env:
-            - {name: RAFTLOCK_RESTART_FIRST, value: raftlock-{{ sub (int .Values.replicas) 1 }}}
+            # A failed rollout leaves this pod unready. The controller stops no other pod until this one is ready again.
+            - --restart-first=raftlock-{{ sub (int .Values.replicas) 1 }}
           {{- end }}
           volumeMounts:
             - {name: tls, mountPath: /etc/raftlock/tls, readOnly: true}

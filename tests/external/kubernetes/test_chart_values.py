@@ -189,8 +189,9 @@ def test_the_gateway_and_the_dashboard_never_get_the_servers_key() -> None:
 
 def test_only_a_rollback_may_find_the_last_pod_unready(everything: Objects) -> None:
     hooks = {everything[name]["metadata"]["annotations"]["helm.sh/hook"]: pods(everything)[name] for name in HOOKS}
-    variables = {event: pod["spec"]["containers"][0].get("env") for event, pod in hooks.items()}
-    assert variables == {"pre-upgrade": None, "pre-rollback": [{"name": "RAFTLOCK_RESTART_FIRST", "value": "raftlock-4"}]}
+    arguments = {event: pod["spec"]["containers"][0]["args"] for event, pod in hooks.items()}
+    assert "--restart-first=raftlock-4" in arguments["pre-rollback"]
+    assert not any(argument.startswith("--restart-first") for argument in arguments["pre-upgrade"])
 
 
 def test_an_upgrade_that_cannot_read_the_cluster_keeps_its_hook() -> None:
