@@ -169,7 +169,7 @@ upgradeCheck:
   # Set to false for a single upgrade to override a refusal, at the risk of quorum loss. This also skips the checks for leftover volume
   # claims, a missing TLS Secret and a dropped `acl`.
   enabled: true
-  # Default: the servers' image. The image must have `raftlock health --before-restart`, so set this when the servers run an older one.
+  # The RaftLock image that runs the check. Default: the servers' image.
   image: ""
   # For the hook's pod only, such as {sidecar.istio.io/inject: "false"}. These override podLabels and podAnnotations.
   podLabels: {}
