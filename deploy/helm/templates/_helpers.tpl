@@ -2,8 +2,12 @@
 Object names, the selector and the claim template are fixed, and do not depend on the release name. They identify the servers' volumes
 and addresses, so other names would bootstrap a second cluster. A namespace therefore holds one cluster.
 
-`helm upgrade --reuse-values` replaces values.yaml with that of the installed chart. A value that an earlier chart lacks can therefore be
-missing, along with its parent: read it as (.Values.parent).child, and repeat its default.
+Two things can remove a value, even one with a default in values.yaml:
+
+- Helm deletes a value that the user sets to null. Read an optional map as (.Values.parent).child, or with `default dict`. guards.yaml
+  rejects the absence of a value that the templates cannot do without.
+- `helm upgrade --reuse-values` replaces values.yaml with the values of the installed release. Repeat a new value's default in the
+  template for as long as the previous release lacks that value.
 */}}
 
 {{/* The Prometheus job, by which the alerts and the dashboard tell clusters apart. */}}
@@ -68,5 +72,5 @@ works while a DNS cache still has the addresses of replaced pods.
 
 {{/* The ConfigMap with the trusted CAs and its key, or nothing if they come from the servers' Secret. */}}
 {{- define "raftlock.caBundle" -}}
-{{- with (.Values.tls.caBundle).configMap }}{name: {{ quote . }}, key: {{ $.Values.tls.caBundle.key | default "ca.crt" | quote }}}{{ end }}
+{{- with (.Values.tls.caBundle).configMap }}{name: {{ quote . }}, key: {{ $.Values.tls.caBundle.key | quote }}}{{ end }}
 {{- end }}

@@ -108,8 +108,7 @@ certificates.
 {{- define "raftlock.checkContainer" -}}
           {{- include "raftlock.image" (list . .Values.upgradeCheck.image) }}
           terminationMessagePolicy: FallbackToLogsOnError
-          {{- $default := fromYaml "{requests: {cpu: 10m, memory: 64Mi}, limits: {cpu: 500m, memory: 64Mi}}" }}
-          resources: {{ .Values.upgradeCheck.resources | default $default | toJson }}
+          resources: {{ toJson .Values.upgradeCheck.resources }}
           {{- include "raftlock.containerSecurityContext" . }}
 {{- end }}
 

@@ -19,7 +19,7 @@ spec:
     - raftlock
     - raftlock.{{ $.Release.Namespace }}
     - raftlock.{{ $.Release.Namespace }}.svc
-    - raftlock.{{ $.Release.Namespace }}.svc.{{ $.Values.clusterDomain | default "cluster.local" }}
+    - raftlock.{{ $.Release.Namespace }}.svc.{{ $.Values.clusterDomain }}
     - "*.raftlock-peers.{{ $.Release.Namespace }}.svc"
     - localhost
     {{- range .extraDnsNames }}

@@ -26,7 +26,7 @@ spec:
             - --id=dashboard
             - --tls=/etc/raftlock/tls
             - --endpoints={{ include "raftlock.endpoints" . }}
-            {{- if dig "readOnly" true .Values.dashboard }}
+            {{- if .Values.dashboard.readOnly }}
             - --read-only
             {{- end }}
           resources: {{ .Values.dashboard.resources | default dict | toJson }}
@@ -34,5 +34,5 @@ spec:
           volumeMounts:
             - {name: tls, mountPath: /etc/raftlock/tls, readOnly: true}
       volumes:
-        {{- include "raftlock.tlsVolume" (list . (.Values.dashboard.secretName | default "raftlock-dashboard-tls")) }}
+        {{- include "raftlock.tlsVolume" (list . .Values.dashboard.secretName) }}
 {{- end }}

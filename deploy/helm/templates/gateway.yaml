@@ -6,7 +6,7 @@ metadata:
   name: raftlock-redis
   {{- include "raftlock.labels" . }}
 spec:
-  replicas: {{ $gateway.replicas | default 2 }}
+  replicas: {{ $gateway.replicas }}
   selector:
     matchLabels: {app: raftlock-redis}
   template:
@@ -57,7 +57,7 @@ spec:
               {{- include "raftlock.caSource" . }}
         {{- if not $gateway.insecure }}
         - name: listen-tls
-          secret: {secretName: {{ $gateway.secretName | default "raftlock-redis-tls" | quote }}, defaultMode: 0440}
+          secret: {secretName: {{ $gateway.secretName | quote }}, defaultMode: 0440}
         {{- end }}
 ---
 apiVersion: v1

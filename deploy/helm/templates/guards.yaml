@@ -1,5 +1,26 @@
 {{- /* Renders nothing. Rejects values that contradict each other or the objects in the namespace, before Helm changes anything. */}}
 
+{{- /* Not `required` in the schema, whose error cannot name the remedy. A part that is turned off needs none of its values. */}}
+{{- $needed := list "clusterDomain" "upgradeCheck.resources" }}
+{{- if (.Values.tls.caBundle).configMap }}
+  {{- $needed = concat $needed (list "tls.caBundle.key") }}
+{{- end }}
+{{- if (.Values.gateway).enabled }}
+  {{- $needed = concat $needed (list "gateway.replicas" "gateway.secretName") }}
+{{- end }}
+{{- if (.Values.dashboard).enabled }}
+  {{- $needed = concat $needed (list "dashboard.readOnly" "dashboard.secretName") }}
+{{- end }}
+{{- range $path := $needed }}
+  {{- $value := $.Values }}
+  {{- range $key := splitList "." $path }}
+    {{- $value = index $value $key }}
+  {{- end }}
+  {{- if kindIs "invalid" $value }}
+    {{- fail (printf "%s is missing. If you passed --reuse-values, which ignores this chart's defaults, upgrade once with --reset-then-reuse-values instead. If your values set it to null, remove that setting" $path) }}
+  {{- end }}
+{{- end }}
+
 {{- if and (or .Values.serviceAccountTokens.enabled .Values.oidcIssuers) (not .Values.acl) }}
   {{- fail "serviceAccountTokens and oidcIssuers require acl, which maps tokens to principals: add --set-file acl=auth.toml" }}
 {{- end }}
@@ -11,7 +32,7 @@
 {{- end }}
 {{- range list "gateway" "dashboard" }}
   {{- $part := get $.Values . | default dict }}
-  {{- if and $part.enabled (eq ($part.secretName | default "") $.Values.tls.secretName) }}
+  {{- if and $part.enabled (eq $part.secretName $.Values.tls.secretName) }}
     {{- fail (printf "%s.secretName must not be %s, whose certificate gives full control of the cluster: issue a separate one" . $part.secretName) }}
   {{- end }}
 {{- end }}
@@ -103,7 +124,7 @@
   {{- end }}
 
   {{- with ($.Values.tls.caBundle).configMap }}
-    {{- $key := (include "raftlock.caBundle" $ | fromYaml).key }}
+    {{- $key := $.Values.tls.caBundle.key }}
     {{- if and $.Values.upgradeCheck.enabled (not (dig "data" $key "" (lookup "v1" "ConfigMap" $namespace .))) }}
       {{- fail (printf "tls.caBundle needs ConfigMap %s with the key %s in namespace %s. Create it first" . $key $namespace) }}
     {{- end }}

@@ -8,7 +8,7 @@ import pytest
 import yaml
 from kubelab.scenarios.chart import EVERYTHING, HELM
 from kubelab.support import Json, mentions, refused, run
-from kubelab.tools import CHART
+from kubelab.tools import CHART, HELMS
 from netlab.programs import previous_source
 from raftlock_harness import ROOT
 
@@ -17,6 +17,17 @@ Objects = dict[str, Json]
 
 HOOKS = {"Job/raftlock-upgrade-check", "Job/raftlock-rollback-check"}
 WORKLOADS = {"StatefulSet/raftlock", "Deployment/raftlock-redis", "Deployment/raftlock-dashboard", *HOOKS}
+
+#: The values that the templates cannot do without, although the schema lets them be absent.
+NEEDED = [
+    "clusterDomain",
+    "upgradeCheck.resources",
+    "tls.caBundle.key",
+    "gateway.replicas",
+    "gateway.secretName",
+    "dashboard.readOnly",
+    "dashboard.secretName",
+]
 
 
 def template(values: Sequence[str], *flags: str, chart: Path = CHART) -> str:
@@ -75,6 +86,24 @@ def test_reuse_values_works_with_the_defaults_of_the_previous_release(previous: 
     shutil.copytree(CHART, tmp_path, dirs_exist_ok=True)
     shutil.copy(previous / "values.yaml", tmp_path)
     assert render(values, chart=tmp_path) == render(values)
+
+
+@pytest.mark.parametrize("helm", HELMS)
+@pytest.mark.parametrize("path", NEEDED)
+def test_reused_values_that_lack_a_needed_default_are_rejected(helm: str, path: str, tmp_path: Path) -> None:
+    """Each `--reuse-values` passes on the defaults of the chart that was installed first, so no later default ever arrives."""
+    defaults = yaml.safe_load((CHART / "values.yaml").read_text())
+    *parents, key = path.split(".")
+    parent = defaults
+    for name in parents:
+        parent = parent[name]
+    del parent[key]
+
+    shutil.copytree(CHART, tmp_path, dirs_exist_ok=True)
+    (tmp_path / "values.yaml").write_text(yaml.safe_dump(defaults))
+
+    error = refused(HELMS[helm], "template", tmp_path, *(f"--set={values}" for values in EVERYTHING))
+    mentions(error, f"{path} is missing", "--reset-then-reuse-values")
 
 
 def test_all_objects_match_the_kubernetes_schemas(everything: Objects, tmp_path: Path) -> None:

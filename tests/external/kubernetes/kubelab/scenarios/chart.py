@@ -47,6 +47,7 @@ INVALID = {
     "gateway.enabled=true": "requires acl",
     "acl=[app],gateway.enabled=true,gateway.secretName=raftlock-tls": "full control",
     "dashboard.enabled=true,dashboard.secretName=raftlock-tls": "full control",
+    "upgradeCheck.resources=null": "upgradeCheck.resources is missing",
     "commonLabels.app=locks": "label app",
     "networkPolicy.enabled=false,networkPolicy.clientsFrom[0].podSelector.matchLabels.a=b": "require networkPolicy.enabled",
 }
@@ -56,7 +57,7 @@ OPTIONAL = [
     *("image.tag", "image.pullSecrets", "acl", "oidcIssuers", "history", "extraArgs", "extraEnv"),
     *("nodeSelector", "tolerations", "priorityClassName", "podAnnotations"),
     *("affinity", "commonLabels", "podLabels", "podSecurityContext", "extraVolumes", "extraVolumeMounts", "service", "serviceAccount"),
-    *("gateway", "dashboard", "tls.caBundle", "upgradeCheck.resources"),
+    *("gateway", "dashboard", "tls.caBundle"),
 ]
 
 
