@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 from kubelab import tools
 from kubelab.scenarios import SCENARIOS, TIMED, chart
-from netlab.programs import build_driver, build_previous_server, build_workspace
+from netlab.programs import build_driver, build_previous_server, build_workspace, previous_source
 from raftlock_harness import RAFTLOCK, ROOT, run
 from raftlock_harness.namespaces import ISOLATE
 
-#: Seconds. No scenario takes a quarter as long on an idle machine.
+#: Seconds. No scenario takes half as long on an idle machine.
 SCENARIO_LIMIT = 1200
 
 
@@ -69,7 +69,8 @@ def prepare(names: list[str], config: pytest.Config, directory: Path) -> tools.P
     languages = ["rust", *(config.getoption("--clients") if {"clients", "key-rotation", *TIMED} & set(names) else [])]
     clients = {client: build_driver(client, directory) for client in dict.fromkeys(languages)}
     suite = str(shutil.copy(process_tests(), directory)) if "key-rotation" in names else ""
-    return tools.Programs(str(directory / "images"), str(tools.HELMS[config.getoption("--helm")]), clients, suite)
+    previous_chart = str(previous_source() / "deploy/helm") if "rollouts" in names else ""
+    return tools.Programs(str(directory / "images"), str(tools.HELMS[config.getoption("--helm")]), clients, suite, previous_chart)
 
 
 def process_tests() -> str:

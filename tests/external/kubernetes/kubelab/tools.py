@@ -29,6 +29,8 @@ class Programs:
     clients: dict[str, list[str]] = field(default_factory=dict)
     #: The binary of `server/cli/tests/processes`, if a selected scenario runs it.
     process_tests: str = ""
+    #: The chart of the previous release, if a selected scenario installs it.
+    previous_chart: str = ""
 
     @property
     def raftlock(self) -> Path:

@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
+from pathlib import Path
 
 from raftlock_harness import until
 
@@ -12,7 +13,7 @@ from .. import api
 from ..container import CPU_REQUEST
 from ..driver import Driver
 from ..lab import Lab, kubectl, servers
-from ..support import PATIENCE, check, in_background, same
+from ..support import PATIENCE, check, in_background, run, same
 from .upgrade import check_image
 
 TTL_MS = 10_000
@@ -21,12 +22,23 @@ GRANT_INTERVAL_SECONDS = 0.2
 
 
 def during_rollouts(lab: Lab) -> None:
+    """Revision 1 has the chart and the servers of the previous release."""
+    todays_chart = lab.chart
+    lab.chart = Path(lab.programs.previous_chart)
     install_with_default_timing(lab, "previous")
+    lab.chart = todays_chart
+
     for old, new in (("previous", "first"), ("first", "second")):
         lab.step(f"upgrade from {old} to {new}")
         with stays_available(lab), lab.stops(servers(3)):
-            lab.upgrade(f"--set=image.tag={new}")
+            lab.upgrade("--reuse-values", f"--set=image.tag={new}")
         check_image(lab, new)
+
+    lab.step("roll back to previous")
+    with stays_available(lab), lab.stops(servers(3)):
+        run(*lab.rollback_command(1))
+        lab.await_rollout()
+    check_image(lab, "previous")
 
 
 def during_drains(lab: Lab) -> None:
