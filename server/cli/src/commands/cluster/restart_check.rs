@@ -2,13 +2,13 @@
 //! without losing the quorum.
 //!
 //! Plain `health` requires every endpoint to be ready. This check requires every voter to be ready,
-//! and allows other endpoints to be down. It runs before upgrades, so it must work with the status
-//! of every release.
+//! and allows other endpoints to be down. It runs before upgrades, so it also rejects servers that
+//! are too old for a rolling upgrade.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlock_proto::v1::{MemberStatus, StatusResponse};
+use raftlock_proto::v1::{MemberStatus, NodeStatus, StatusResponse};
 use raftlock_server::LAG_MAX;
 
 use super::disks;
@@ -20,9 +20,12 @@ use crate::rpc::dial::endpoint;
 /// With fewer voters, a quorum requires all of them.
 const VOTERS_MIN: usize = 3;
 
+/// The oldest release whose servers can be upgraded to this one while the cluster runs.
+const PREVIOUS_RELEASE: &str = "0.1.9";
+
 /// Requests the statuses again, once a voter that has just restarted no longer counts as alive
-/// because of its old process. In every release, a server reports a peer as dead at most 1.75 s
-/// after that peer's last response.
+/// because of its old process. A server reports a peer as dead at most 1.75 s after that peer's
+/// last response.
 pub async fn ask_again(mut target: Target, earlier: &[ServerStatus]) -> Vec<ServerStatus> {
     tokio::time::sleep(Duration::from_secs(2)).await;
 
@@ -85,7 +88,22 @@ pub fn objections(statuses: &[ServerStatus], first: Option<&str>) -> Vec<String>
         ));
     }
     objections.extend(status::split_brain(statuses));
+    objections.extend(statuses.iter().find_map(too_old));
     objections
+}
+
+/// Returns an objection if the server runs a release before [`PREVIOUS_RELEASE`].
+fn too_old((_, response): &ServerStatus) -> Option<String> {
+    let NodeStatus { name, version, .. } = response.as_ref().ok()?.node.as_ref()?;
+    let numbers = |version: &str| -> Option<Vec<u32>> {
+        version.split('.').map(|number| number.parse().ok()).collect()
+    };
+
+    (numbers(version)? < numbers(PREVIOUS_RELEASE)?).then(|| {
+        format!(
+            "{name} runs {version}, which is too old for a rolling upgrade to this release; upgrade to {PREVIOUS_RELEASE} first, or stop all servers and upgrade them together"
+        )
+    })
 }
 
 /// The status of the ready server with the most up-to-date view of the membership.
@@ -201,8 +219,6 @@ fn broken_links(
 
 #[cfg(test)]
 mod tests {
-    use raftlock_proto::v1::NodeStatus;
-
     use super::*;
     use crate::output::failure::Failure;
 
@@ -322,6 +338,16 @@ mod tests {
         assert!(check("v1 v2 v3~", "1 2 3").starts_with("voter n3 has a disk that is too slow"));
         assert_eq!(check("v1 v2 v3~ v4 v5", "1 2 3 4 5"), "");
         assert_eq!(check("v1~ v2~ v3~", "1 2 3"), "");
+    }
+
+    #[test]
+    fn versions_are_compared_as_numbers() {
+        let is_too_old = |version: &str| {
+            let node = Some(NodeStatus { version: version.into(), ..Default::default() });
+            too_old(&(String::new(), Ok(StatusResponse { node, ..Default::default() }))).is_some()
+        };
+        assert!(["0.1.0", "0.1.8"].into_iter().all(is_too_old));
+        assert!(!["0.1.9", "0.1.10", "0.2.0", "1.0.0", "0.3.0-rc1"].into_iter().any(is_too_old));
     }
 
     #[test]
