@@ -90,7 +90,7 @@ pub struct Config {
     pub default_ttl: Duration,
     /// New grants get fencing tokens above this number. Set it above every fencing token that a
     /// previous cluster issued for the same resources. An existing cluster applies it when this
-    /// server is the leader and the state machine version is at least 3.
+    /// server is the leader.
     pub token_floor: u64,
     /// How long to wait before bootstrapping a cluster, or before taking over from the other
     /// cluster after a split brain, so that the previous cluster's leases expire first. Zero

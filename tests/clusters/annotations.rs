@@ -1,10 +1,8 @@
 //! `Annotate` replaces the metadata of a lock that was acquired with a unary call. Updates are
-//! ordered by the holder's sequence numbers, and require state machine version 3.
+//! ordered by the holder's sequence numbers.
 
-use lock_table::RULES_NEWEST;
 use raftlock_harness::cluster::TestCluster;
 use raftlock_proto::v1::{AnnotateRequest, GetLockRequest};
-use raftlock_server::node::Environment;
 use tonic::Code;
 
 use crate::raw::lock;
@@ -41,26 +39,6 @@ async fn a_delayed_update_overwrites_nothing_even_under_the_next_leader() {
         let status = client.annotate(wrong).await.expect_err("invalid");
         assert!(
             status.code() == Code::InvalidArgument && status.message().starts_with(field),
-            "{status}"
-        );
-    }
-    cluster.end().await;
-}
-
-#[tokio::test]
-async fn every_server_rejects_an_update_before_state_machine_version_3() {
-    // One server is not upgraded yet.
-    let environment = |at, environment| Environment {
-        rules: if at == 0 { 2 } else { RULES_NEWEST },
-        ..environment
-    };
-    let cluster = TestCluster::start_on(3, |_| {}, environment).await;
-    for at in 0..3 {
-        let mut client = cluster.client(at).await;
-        let token = client.lock(lock("k", "ann")).await.expect("free").into_inner().fencing_token;
-        let status = client.annotate(update(token, 1)).await.expect_err("not supported yet");
-        assert!(
-            status.code() == Code::InvalidArgument && status.message().contains("version 3"),
             "{status}"
         );
     }

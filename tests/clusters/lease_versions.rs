@@ -1,12 +1,9 @@
 //! Each grant and renewal returns a `lease_version`, which the next unary `Renew` passes back. A
 //! delayed `Renew` is recognized by its outdated version, and cannot shorten the lease. Nor can a
-//! `Renew` that gives `at_least_ms` instead of a TTL. Before state machine version 3, both fields
-//! have no effect.
+//! `Renew` that gives `at_least_ms` instead of a TTL.
 
-use lock_table::RULES_NEWEST;
 use raftlock_harness::cluster::TestCluster;
 use raftlock_proto::v1::{RenewRequest, RenewResponse};
-use raftlock_server::node::Environment;
 use tonic::Code;
 
 use crate::raw::lock;
@@ -54,36 +51,4 @@ async fn a_delayed_renewal_shortens_nothing_even_under_the_next_leader() {
         );
     }
     cluster.end().await;
-}
-
-#[tokio::test]
-async fn older_state_machine_versions_ignore_lease_version_and_at_least_ms() {
-    for version in [1, 2] {
-        // One server is not upgraded yet.
-        let environment = move |at, environment| Environment {
-            rules: if at == 0 { version } else { RULES_NEWEST },
-            ..environment
-        };
-        let cluster = TestCluster::start_on(3, |_| {}, environment).await;
-        for at in 0..3 {
-            let request = raftlock_proto::v1::LockRequest { ttl_seconds: 120, ..lock("k", "ann") };
-            let granted =
-                cluster.client(at).await.lock(request).await.expect("a response").into_inner();
-            assert_eq!((granted.success, granted.lease_version), (true, 0));
-            for (request, remaining_ms) in [
-                (RenewRequest { at_least_ms: 1_000, ..hold() }, 2 * MINUTE_MS),
-                (RenewRequest { at_least_ms: 60 * MINUTE_MS, ..hold() }, 2 * MINUTE_MS),
-                (RenewRequest { ttl_ms: MINUTE_MS, lease_version: 9, ..hold() }, MINUTE_MS),
-            ] {
-                let renewed = renew(&cluster, at, request).await;
-                assert_eq!(
-                    (renewed.remaining_ms, renewed.lease_version),
-                    (remaining_ms, 0),
-                    "version {version}"
-                );
-            }
-        }
-        assert_eq!(cluster.status(cluster.leader().await).rules, version);
-        cluster.end().await;
-    }
 }

@@ -16,6 +16,7 @@ mod lease_versions;
 mod links;
 mod low_disk;
 mod members;
+mod old_versions;
 mod partitions;
 mod peers;
 mod retire;

@@ -206,7 +206,7 @@ async fn split_brain() -> (Hosts, u64) {
     let mut hosts = Hosts::new(2).await;
     let config = Config { seeds: Vec::new(), ..hosts.configs[1].clone() };
     let mut kept =
-        TestCluster::of(vec![config], |_, environment| Environment { rules: 2, ..environment })
+        TestCluster::of(vec![config], |_, environment| Environment { rules: 2..=2, ..environment })
             .await;
     kept.restart(0).await;
     kept.ready().await;
@@ -237,7 +237,6 @@ async fn check_takeover(hosts: &mut Hosts) -> u64 {
     hosts.stop(1).await;
     hosts.restart(1).await;
     hosts.wait_for_reason(1, "with --grant-after").await;
-    assert!(hosts.node(1).status().rules < 3, "a downgrade is still possible");
 
     hosts.stop(1).await;
     hosts.configs[1].grant_after = TTL;

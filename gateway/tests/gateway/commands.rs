@@ -80,7 +80,10 @@ async fn pttl_never_overstates_a_lease_and_shortening_requires_state_machine_ver
         let cluster = Cluster::start_on(
             1,
             |_| {},
-            move |_, environment| raftlock_server::node::Environment { rules, ..environment },
+            move |_, environment| raftlock_server::node::Environment {
+                rules: rules..=rules,
+                ..environment
+            },
         )
         .await;
         let mut redis = Redis::connect(&start(settings(&cluster)).await).await;

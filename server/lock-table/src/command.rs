@@ -14,6 +14,8 @@
 //!   of its own.
 //! - A *done mark* records that a lock's job has finished, so that no other client runs it again.
 
+use std::ops::RangeInclusive;
+
 use crate::envelope::{self, BATCH_FORMAT, DecodeError, invalid};
 use crate::fields::{Field, Fields, message, messages, oneof};
 use crate::limits::Settings;
@@ -39,6 +41,10 @@ pub const RULES_OLDEST: u32 = 1;
 /// fields that later versions added. A server of an older release would skip those fields, and both
 /// must reach the same state.
 pub const RULES_NEWEST: u32 = 3;
+
+/// The state machine versions under which a leader serves requests. It upgrades a table of an older
+/// version first, so older versions are needed only to apply entries that another leader wrote.
+pub const RULES_SERVED: RangeInclusive<u32> = 3..=RULES_NEWEST;
 
 /// From this version on, a waiting unary request that has a request ID can be canceled even after a
 /// retry: by canceling its most recent `Lock` call, or by an `Unlock` with that ID.

@@ -25,7 +25,6 @@ fn read_all(view: MidBatchView<'_>, commands: &[Command]) {
         view.no_room(),
         view.done_marks_percent(),
     ));
-    black_box(view.check_unary_annotations().is_ok());
     black_box((view.teams().count(), view.team(""), view.all_but(["a"].into_iter())));
     black_box(view.all_but_named(&Default::default()));
     black_box(view.has_session(SessionId::new(1)));

@@ -10,7 +10,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::Stream;
-use lock_table::MidBatchView;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::raft_lock_server::RaftLock;
 use raftlock_proto::v1::{self, SessionRequest, SessionResponse};
@@ -133,17 +132,6 @@ impl RaftLock for LockService {
     ) -> Result<Response<v1::AnnotateResponse>, Status> {
         let message = request.get_ref();
         CallSubject::set(request.extensions().get(), &message.resource_id, &message.client_id);
-
-        // Check that the cluster's state machine version supports this method before forwarding. If
-        // it does not, the leader may run an older release and respond with UNIMPLEMENTED, which
-        // `relay.rs` would mistake for a broken connection.
-        let check =
-            |table: MidBatchView<'_>| table.settings().map(|_| table.check_unary_annotations());
-        if let Some(Err(unsupported)) =
-            self.raft.get().and_then(|raft| raft.machine().read_unsynchronized(check))
-        {
-            return self.respond(Err(status::rejected(unsupported)));
-        }
 
         let remote = async |leader, request| RaftLockClient::new(leader).annotate(request).await;
         execute(&self.edge, CallKind::Write, request, LocalLeader::annotate, remote).await

@@ -5,7 +5,7 @@
 use std::slice::from_ref;
 
 use bytes::Bytes;
-use lock_table::{CallId, Command, RULES_OLDEST, Ttl};
+use lock_table::{CallId, Command, Ttl};
 use raftlock_proto::v1::session_op::Op;
 use raftlock_proto::v1::watch_request::What;
 use raftlock_proto::v1::{self, Mode, OpError};
@@ -110,7 +110,7 @@ macro_rules! with_owner {
 
 with_owner! {
     UnlockRequest: Unlock, convert::unlock_command;
-    RenewRequest: Renew, |request| convert::renew_command(request, RULES_OLDEST);
+    RenewRequest: Renew, convert::renew_command;
     AnnotateRequest: Annotate, convert::unary_annotate_command;
     RevokeRequest: Revoke, convert::revoke_command;
 }

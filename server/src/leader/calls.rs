@@ -70,8 +70,7 @@ impl LocalLeader {
         limit: Option<Duration>,
     ) -> Result<v1::RenewResponse, Status> {
         let me = request.client_id.clone();
-        let rules = self.raft.machine().read_unsynchronized(|table| table.rules());
-        let command = convert::renew_command(request, rules).map_err(status::rejected)?;
+        let command = convert::renew_command(request).map_err(status::rejected)?;
 
         match self.propose(command, limit).await? {
             CallResult::Outcome(Outcome::Renewed { remaining_ms, version, .. }) => {
@@ -110,13 +109,6 @@ impl LocalLeader {
         limit: Option<Duration>,
     ) -> Result<v1::AnnotateResponse, Status> {
         let command = convert::unary_annotate_command(request).map_err(status::rejected)?;
-
-        // Check the state machine version before proposing, because a follower that runs an older
-        // release could not decode the command.
-        self.raft
-            .machine()
-            .read_unsynchronized(|table| table.check_unary_annotations())
-            .map_err(status::rejected)?;
         if !self.has_room_for(&command) {
             return Err(status::disk_low());
         }
@@ -389,8 +381,6 @@ impl LocalLeader {
 }
 
 pub(super) fn revoked(hold: &RevokedHold) -> String {
-    // Do not reword this or any other `message` of a unary response. Released Go, JavaScript and
-    // Java clients parse this one.
     format!(
         "revoked by {}; your hold ends in {} ms",
         convert::by_whom(&hold.revocation),

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
-use raftlock_proto::peer::HelloRequest;
 use tokio::time::timeout;
 
 use super::NodeError;
@@ -19,7 +18,7 @@ use super::disk::{STALE, boot_count, storage_id};
 use crate::cluster::members::roster::Roster;
 use crate::net::Net;
 use crate::peers::identity::Boot;
-use crate::peers::links::dial_once;
+use crate::peers::links::hello_once;
 use crate::raft::storage::membership::stored_members;
 use crate::store::{Store, StoreError};
 use crate::system::advice;
@@ -93,6 +92,11 @@ pub async fn record_boot(
     Ok(())
 }
 
+/// Whether the data directory has a [`BootRecord`], of whichever boot.
+pub fn has_boot_record(store: &Store) -> bool {
+    store.value(LAST_BOOT).is_some()
+}
+
 /// The last boot in which this data directory took part in its cluster.
 struct BootRecord {
     boot: Boot,
@@ -119,7 +123,7 @@ impl BootRecord {
 }
 
 /// This server's address in the membership, unless it is the sole member. The check needs it if the
-/// last boot left no record, because it reached no peer or ran an older release.
+/// last boot left no record, because it reached no peer, or because the data is old.
 async fn listed_address(store: &Store, id: u64) -> Option<String> {
     // If the log is unreadable, Raft reports that later.
     let mut members = stored_members(store).await.ok()?;
@@ -129,8 +133,7 @@ async fn listed_address(store: &Store, id: u64) -> Option<String> {
 
 /// Returns the boot of the server at `address`, if that server responds and has this ID.
 async fn find_twin(net: Arc<dyn Net>, address: &str, id: u64) -> Option<Boot> {
-    let mut peer = dial_once(net, address).await.ok()?;
-    let hello = peer.hello(HelloRequest::default()).await.ok()?.into_inner();
+    let hello = hello_once(net, address).await?;
     let twin = hello.me.filter(|server| server.id == id)?.node?;
     Some(Boot { count: twin.boot, nonce: hello.nonce })
 }

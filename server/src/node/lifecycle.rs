@@ -26,6 +26,7 @@ use crate::observers::history::Past;
 use crate::observers::state_hash::Divergence;
 use crate::peers::identity::{Boot, Identity, PeerGuard};
 use crate::peers::links::{ClusterLinks, PeerLinks};
+use crate::peers::versions::PeerTooOld;
 use crate::raft::handle::compaction;
 use crate::raft::{Machine, RaftHandle};
 use crate::responses::streams::Streams;
@@ -89,7 +90,7 @@ impl NodeTask {
 
         let streams = Arc::new(Streams::default());
         let witness = environment.witness.clone();
-        let rules = environment.rules;
+        let rules = environment.rules.clone();
         let clock = environment.clock.clone();
         let file = config.history_bytes.map(|bytes| {
             let clock = clock.clone();
@@ -219,7 +220,6 @@ impl NodeTask {
         let placement = Placement::new(raft, &admin.proposer, &admin.roster, config.election_max);
         let work = async {
             tokio::join!(
-                self.propose(local.clone()),
                 route::run(&admin.edge, &local, &admin.roster, relays, config.election_max),
                 stuck_follower::end_stale_watches(&admin.edge, raft),
                 timing::run(&admin.timing, &admin.roster, &admin.ranks, store, config),
@@ -275,20 +275,29 @@ impl NodeTask {
                 tracing::error!(%error, "this server has stopped serving");
                 Err(error)
             }
+            Err(error) = self.propose(local.clone()) => {
+                tracing::error!(%error, "this server has stopped serving");
+                // Otherwise this server would remain the leader.
+                raft.shutdown().await;
+                Err(error.into())
+            }
             _ = work => Ok(()),
         }
     }
 
     /// Runs the proposer in its own task, so that a commit does not poll the rest of the
     /// server's work.
-    async fn propose(&self, local: Arc<LocalLeader>) {
-        let clock = self.environment.clock.clone();
+    async fn propose(&self, local: Arc<LocalLeader>) -> Result<(), PeerTooOld> {
+        let Environment { clock, net, .. } = self.environment.clone();
         let config = self.config.clone();
-        let run =
-            async move { local.proposer.run(&local.raft, &local.streams, &clock, &config).await };
-        let ended = AbortOnDropHandle::new(tokio::spawn(run)).await;
-        if let Err(Ok(panic)) = ended.map_err(|error| error.try_into_panic()) {
-            std::panic::resume_unwind(panic);
+        let run = async move {
+            local.proposer.run(&local.raft, &local.streams, &clock, &net, &config).await
+        };
+
+        match AbortOnDropHandle::new(tokio::spawn(run)).await {
+            Ok(result) => result,
+            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            Err(_canceled) => Ok(()),
         }
     }
 

@@ -25,15 +25,17 @@ mod own_runtime;
 mod placement;
 mod ports;
 mod route;
+mod version_check;
 
 use std::any::Any;
+use std::ops::RangeInclusive;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use lock_table::RULES_NEWEST;
+use lock_table::RULES_SERVED;
 use raftlock::Client;
 use raftlock_proto::v1::StatusResponse;
 use tokio::sync::watch;
@@ -59,6 +61,7 @@ use crate::net::{Listen, Net, TcpNet};
 #[doc(hidden)]
 pub use crate::observers::{Applied, Witness};
 use crate::peers::identity::Boot;
+use crate::peers::versions::PeerTooOld;
 use crate::proposer::Proposer;
 use crate::raft::Member;
 use crate::raft::leadership::rank::Ranks;
@@ -74,6 +77,7 @@ use http_port::HttpEndpoints;
 use in_process::InProcessClient;
 use lifecycle::NodeTask;
 use ports::{advertised, listen, serve_peers, serve_public};
+use version_check::check_peer_versions;
 
 /// How long clients get to move their streams to other servers when the server stops.
 const DRAIN_LIMIT: Duration = Duration::from_secs(3);
@@ -100,9 +104,9 @@ pub struct Environment {
     /// Observes log entries as they are applied.
     #[doc(hidden)]
     pub witness: Option<Arc<dyn Witness>>,
-    /// The newest state machine version that the server claims to support.
+    /// The state machine versions under which the server serves. It reports the newest to its peers.
     #[doc(hidden)]
-    pub rules: u32,
+    pub rules: RangeInclusive<u32>,
 }
 
 impl Default for Environment {
@@ -114,7 +118,7 @@ impl Default for Environment {
             writer: WriterMode::Thread,
             space: Arc::new(DiskSpace),
             witness: None,
-            rules: RULES_NEWEST,
+            rules: RULES_SERVED,
         }
     }
 }
@@ -154,6 +158,9 @@ pub enum NodeError {
     /// directory only if the other servers have a quorum.
     #[error("{0}")]
     StaleStorage(String),
+    /// Another server of the cluster is running a release that is too old to work with this one.
+    #[error("{0}")]
+    PeerTooOld(String),
     /// This server's lock table has diverged from the leader's.
     #[error(
         "state divergence after log entry {index}: this server's lock table differs from that of the \
@@ -194,11 +201,17 @@ pub enum NodeError {
     Panicked(String),
 }
 
+impl From<PeerTooOld> for NodeError {
+    fn from(error: PeerTooOld) -> NodeError {
+        NodeError::PeerTooOld(error.to_string())
+    }
+}
+
 impl NodeError {
     /// Whether the server may still write in order to close its store cleanly. True if the disk and
-    /// its data are intact, and the server merely no longer belongs to its cluster.
+    /// its data are intact, and the server merely cannot take part in its cluster.
     fn leaves_the_disk_sound(&self) -> bool {
-        matches!(self, NodeError::Removed | NodeError::StaleStorage(_))
+        matches!(self, NodeError::Removed | NodeError::StaleStorage(_) | NodeError::PeerTooOld(_))
     }
 }
 
@@ -228,9 +241,9 @@ impl Node {
     /// Opens the data directory, binds the ports, and starts looking for the cluster.
     ///
     /// # Errors
-    /// Fails if the configuration is invalid, the disk or a port is unusable, or the data directory
-    /// is a copy of a running server's. A failed start may have written to the data directory, but
-    /// has no other effect.
+    /// Fails if the configuration is invalid, the disk or a port is unusable, the data directory is
+    /// a copy of a running server's, or a running peer is too old. A failed start may have written
+    /// to the data directory, but has no other effect.
     pub fn start(
         config: Config,
         environment: Environment,
@@ -270,14 +283,19 @@ impl Node {
 
         let listen_net = environment.net.clone();
         environment.net = peer_net(listen_net.clone(), tls.as_ref());
-        if let Err(error) = check_not_a_copy(&store, environment.net.clone()).await {
+        let (copy_check, version_check) = tokio::join!(
+            check_not_a_copy(&store, environment.net.clone()),
+            check_peer_versions(&config, &store, &environment.net, *environment.rules.start()),
+        );
+        if let Err(error) = copy_check.and(version_check) {
             store.close().await?;
             return Err(error);
         }
 
         let listeners = Listeners::bind(&config, tls.as_ref(), &*listen_net).await?;
+        let rules = *environment.rules.end();
         let (bootstrap, boot) =
-            load_identity(&config, &store, &listeners, tls.as_deref(), environment.rules).await?;
+            load_identity(&config, &store, &listeners, tls.as_deref(), rules).await?;
 
         let admin = AdminService {
             bootstrap: bootstrap.clone(),

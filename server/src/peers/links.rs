@@ -18,6 +18,7 @@ use hyper_util::rt::TokioIo;
 use prost::Message;
 use raftlock_proto::peer::peer_client::PeerClient;
 use raftlock_proto::peer::{Envelope, StaleStorage};
+use raftlock_proto::peer::{HelloReply, HelloRequest};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tokio_util::io::InspectReader;
@@ -370,13 +371,12 @@ impl PeerLinks {
     }
 }
 
-/// Opens a connection outside the pool, for a single short call. A failure is not logged.
-pub async fn dial_once(
-    net: Arc<dyn Net>,
-    address: &str,
-) -> Result<PeerClient<Channel>, tonic::transport::Error> {
+/// Sends `Hello` on a connection outside the pool. A failure is not logged.
+pub async fn hello_once(net: Arc<dyn Net>, address: &str) -> Option<HelloReply> {
     let closed = CancellationToken::new();
-    connect(net, Lane::Control, RESPONSE_LIMIT_MIN, address, closed, |_| {}).await.map(sized)
+    let channel = connect(net, Lane::Control, RESPONSE_LIMIT_MIN, address, closed, |_| {}).await;
+    let response = sized(channel.ok()?).hello(HelloRequest::default()).await;
+    Some(response.ok()?.into_inner())
 }
 
 async fn connect(

@@ -21,10 +21,10 @@
 //! No caller waits for a quorum indefinitely: a leader without a quorum stops serving (see
 //! `raft/leadership/quorum.rs`), and all callers then get a response.
 
+pub mod before_serving;
 mod pipeline;
 mod queue;
 mod term;
-pub mod token_floor;
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -37,6 +37,8 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::config::Config;
+use crate::net::Net;
+use crate::peers::versions::PeerTooOld;
 use crate::raft::{Leadership, RaftHandle, ServingTerm};
 use crate::responses::streams::{CallResult, Origin, Streams};
 use crate::system::backlog::RequestBacklog;
@@ -316,31 +318,26 @@ impl Proposer {
     }
 
     /// Proposes batches whenever this server is a serving leader, until Raft stops. A cluster's
-    /// first leader also proposes the settings in `config`.
+    /// first leader also proposes the settings in `config`. Fails instead of upgrading old data
+    /// to a state machine version that a running member lacks.
     pub async fn run(
         &self,
         raft: &RaftHandle,
         streams: &Streams,
         clock: &Arc<dyn Clock>,
+        net: &Arc<dyn Net>,
         config: &Config,
-    ) {
+    ) -> Result<(), PeerTooOld> {
         let mut leadership = raft.leadership();
         while let Some(serving) = next_serving_term(&mut leadership).await {
             tracing::info!(term = serving.term(), "this server is now the leader");
 
+            before_serving::check_members(raft, net).await?;
             let floor = Token::new(config.token_floor);
-            if token_floor::before_serving(raft, serving, floor).await {
+            if before_serving::commit(raft, serving, floor, &**clock).await {
                 self.0.open();
                 self.configure_new_cluster(raft, &**clock, config);
-                let raise_floor = async {
-                    token_floor::after_upgrade(self, raft, floor).await;
-                    std::future::pending().await
-                };
-                tokio::select! {
-                    biased;
-                    () = Term::new(&self.0, raft, streams, serving, clock.clone()).serve() => {}
-                    () = raise_floor => {}
-                }
+                Term::new(&self.0, raft, streams, serving, clock.clone()).serve().await;
                 self.0.close(streams);
             }
 
@@ -350,6 +347,7 @@ impl Proposer {
             let left = leadership.wait_for(|now| now.serving != Some(serving));
             let _ = tokio::time::timeout(TICK, left).await;
         }
+        Ok(())
     }
 
     fn configure_new_cluster(&self, raft: &RaftHandle, clock: &dyn Clock, config: &Config) {
@@ -358,17 +356,16 @@ impl Proposer {
         }
 
         let settings = Settings { limits: config.limits.clone(), voters: config.voters };
-        let token_start = token_floor::above_earlier_clusters(config.token_floor, clock);
+        let token_start = before_serving::above_earlier_clusters(config.token_floor, clock);
         let command = Command::Configure { settings, token_start };
         let batch = Batch { commands: vec![command], ..Batch::new(0) };
         // Put this command first, so that no command is applied to a table without limits.
         self.0.state.lock().queue.put_back(batch, vec![Origin::Node]);
 
-        // A new cluster has no older release to downgrade to, so it upgrades its state machine
-        // version immediately.
-        if let Some(rules) = raft.machine().supported_version() {
-            self.upgrade_version(rules);
-        }
+        // A new cluster has nothing to downgrade to, so it starts with the newest state machine
+        // version that its members support.
+        let supported = raft.machine().supported_version().unwrap_or_default();
+        self.upgrade_version(supported.max(raft.machine().version_to_serve()));
     }
 }
 

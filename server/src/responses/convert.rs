@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use lock_table::{
     CallId, Command, Contention, ContentionKind, Event as TableEvent, HolderView, LeaseVersion,
-    LockMode, LockView, Metadata, Name, NameList, Outcome, Owner, RULES_OF_LEASE_VERSIONS,
-    Rejection, ReleaseCause, RenewalNumber, RequestId, RevocationCause, RevokeReason, RevokedHold,
-    Secret, SessionId, Ticket, Token, Ttl, Wait, WaitedForPlace,
+    LockMode, LockView, Metadata, Name, NameList, Outcome, Owner, Rejection, ReleaseCause,
+    RenewalNumber, RequestId, RevocationCause, RevokeReason, RevokedHold, Secret, SessionId,
+    Ticket, Token, Ttl, Wait, WaitedForPlace,
 };
 use prost::Message;
 use raftlock_proto::limits::{KEEP_MAX, KEEP_MIN, METADATA_BYTES_MAX, NAMES_MAX, TTL_MAX, TTL_MIN};
@@ -146,33 +146,27 @@ pub fn revoke_command(request: v1::RevokeRequest) -> Checked<Command> {
     })
 }
 
-/// Converts a renewal. Ignores fields that the cluster's state machine version (`rules`) does not
-/// support, as older releases do.
-pub fn renew_command(request: v1::RenewRequest, rules: u32) -> Checked<Command> {
+/// Converts a renewal.
+pub fn renew_command(request: v1::RenewRequest) -> Checked<Command> {
     let owner = owner(&request.client_id)?;
     let name = name(&request.resource_id)?;
     let ttl = ttl(request.ttl_seconds, request.ttl_ms)?;
     let at_least = match request.at_least_ms {
         0 => None,
-        // Reject the combination, because an older release would ignore `at_least_ms` and could
-        // shorten the lease to `ttl`.
+        // A TTL may shorten the lease, which `at_least_ms` promises not to do.
         _ if ttl.is_some() => {
             return Err(invalid("at_least_ms", "cannot be combined with ttl_seconds or ttl_ms"));
         }
         ms => Some(ttl_within_bounds("at_least_ms", ms as u64)?),
     };
 
-    let (at_least, version) = match rules >= RULES_OF_LEASE_VERSIONS {
-        true => (at_least, LeaseVersion::new(request.lease_version)),
-        false => (None, LeaseVersion::NONE),
-    };
     Ok(Command::UnaryRenew {
         owner,
         name,
         token: token(request.fencing_token),
         ttl,
         at_least,
-        version,
+        version: LeaseVersion::new(request.lease_version),
     })
 }
 

@@ -167,22 +167,13 @@ async fn the_queue_position_survives_the_timeout_of_a_stale_poll() {
 }
 
 #[tokio::test]
-async fn invalid_and_unsupported_long_polls_are_rejected() {
+async fn invalid_long_polls_are_rejected() {
     let cluster = Processes::start(1, &[]).await;
     let without_id = json!({ "resourceId": "k", "clientId": "me", "waitMs": 9, "answerMs": 1 });
     for wrong in [without_id, long_poll("me", -1), long_poll("me", i64::MAX)] {
         let rejection = call(&cluster.servers[0].listen, "Lock", wrong).await;
         assert!(rejection["message"].to_string().contains("answer_ms"), "{rejection}");
     }
-    // This data has state machine version 1, which does not support long polling.
-    let cluster = Processes::start_from(
-        &raftlock_harness::released::compat_dir().join("23e4108/data.tar.gz"),
-    )
-    .await;
-    let rejection =
-        call(&cluster.servers[cluster.leader().await].listen, "Lock", long_poll("me", 1)).await;
-    assert_eq!(rejection["code"], "invalid_argument");
-    assert!(rejection["message"].to_string().contains("answerMs"), "{rejection}");
 }
 
 #[tokio::test]

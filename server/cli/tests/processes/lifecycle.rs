@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use crate::cli_support::{Running, finish, raftlock};
 use crate::support::{PATIENT, Processes, tested_binary};
+use lock_table::RULES_SERVED;
 use raftlock::Client;
 use raftlock_harness::cluster::{PAUSE, eventually};
 use raftlock_harness::released;
@@ -138,18 +139,38 @@ pub async fn leader_has_reconnected(processes: &Processes, at: usize) {
     .await;
 }
 
+/// `--token-floor` sets a minimum for fencing tokens after a disaster. Operators may leave it set,
+/// so it must not prevent a downgrade.
+fn upgrade_flags() -> Vec<&'static str> {
+    [PATIENT, &["--snapshot-log-bytes=4096", "--token-floor=1000", "--history=64MiB"]].concat()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a released binary: .ci/run upgrade"]
+async fn servers_of_two_versions_work_together_through_an_upgrade_and_a_downgrade() {
+    upgrade_and_downgrade(Processes::start_released(3, &upgrade_flags()).await).await;
+}
+
+/// The previous release keeps serving old data under its old state machine version for a day.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a released binary: .ci/run upgrade"]
+async fn servers_of_two_versions_upgrade_and_downgrade_a_cluster_with_old_data() {
+    for (commit, version) in [("23e4108", 1), ("31d5096", 2)] {
+        let archive = released::compat_dir().join(commit).join("data.tar.gz");
+        let mut processes = Processes::unpack(&archive, &upgrade_flags());
+        processes.servers.iter_mut().for_each(|server| server.binary = Some(released::program()));
+        processes.spawn_all().await;
+        assert_eq!(processes.status(0).await.expect("it serves").rules, version);
+
+        upgrade_and_downgrade(processes).await;
+    }
+}
+
 /// A rolling upgrade from the previous release, then a downgrade. Clients of both versions hold,
 /// renew and acquire locks throughout. After each restart, the restarted server and then another
 /// one become the leader, so both versions lead a mixed cluster. Each version also starts from a
 /// snapshot and a `history.db` that the other has written.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs a released binary: .ci/run upgrade"]
-async fn servers_of_two_versions_work_together_through_an_upgrade_and_a_downgrade() {
-    // `--token-floor` sets a minimum for fencing tokens after a disaster. Operators may leave it
-    // set, so it must not prevent the downgrade.
-    let flags = ["--snapshot-log-bytes=4096", "--token-floor=1000", "--history=64MiB"];
-    let flags = [PATIENT, &flags].concat();
-    let mut processes = Processes::start_released(3, &flags).await;
+async fn upgrade_and_downgrade(mut processes: Processes) {
     let binaries = [None, Some(released::program())];
     let endpoints = processes.endpoints();
     let command = |binary: &Option<PathBuf>, line: &str| {
@@ -172,7 +193,6 @@ async fn servers_of_two_versions_work_together_through_an_upgrade_and_a_downgrad
     let status = async |processes: &Processes, at| {
         eventually("a status", async || processes.status(at).await).await
     };
-    let version = status(&processes, 0).await.rules;
     let load = Load::start(&processes, 4).await;
     for next in &binaries {
         for at in 0..3 {
@@ -205,7 +225,7 @@ async fn servers_of_two_versions_work_together_through_an_upgrade_and_a_downgrad
             }
             assert_eq!(
                 status(&processes, at).await.rules,
-                version,
+                *RULES_SERVED.start(),
                 "a downgrade must remain possible"
             );
             let line =

@@ -67,3 +67,4 @@ mod slow_disks;
 mod slow_servers;
 mod threads;
 mod tls;
+mod too_old;

@@ -1,4 +1,4 @@
-//! Current servers must open the data of every earlier release. Each release has a directory
+//! Current servers must open the data of every release. Each release has a directory
 //! `tests/compat/COMMIT`. It contains the data directories of three servers (`data.tar.gz`), and
 //! what those servers reported about their locks, state machine version and history (`data.json`).
 
@@ -7,6 +7,7 @@ mod gateway;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use lock_table::RULES_SERVED;
 use raftlock_harness::cluster::eventually;
 use raftlock_harness::released::{being_recorded, commits, compat_dir};
 use serde_json::{Value, json};
@@ -65,11 +66,24 @@ async fn data_written_by_released_servers_can_be_opened() {
 }
 
 async fn assert_opens(release: &Path) {
-    let before: Value =
+    let mut before: Value =
         serde_json::from_slice(&std::fs::read(release.join("data.json")).expect("a file"))
             .expect("JSON");
-    let processes = Processes::start_from_with(&release.join("data.tar.gz"), &[WITH_HISTORY]).await;
-    assert_preserved("", &before, &visible_state(&processes).await);
+    // The first leader upgrades the state machine version of old data.
+    let recorded = before["rules"].as_u64().expect("a version");
+    before["rules"] = recorded.max((*RULES_SERVED.start()).into()).into();
+
+    let mut processes = Processes::unpack(&release.join("data.tar.gz"), &[WITH_HISTORY]);
+    processes.spawn(0);
+    processes.spawn(1);
+    processes.ready().await;
+    let mut of_two_servers = before.clone();
+    of_two_servers["history"].as_array_mut().expect("an array").truncate(2);
+    assert_preserved("", &of_two_servers, &visible_state(&processes, 2).await);
+
+    processes.spawn(2);
+    processes.ready().await;
+    assert_preserved("", &before, &visible_state(&processes, 3).await);
     let locks = before["list"].as_array().expect("an array");
     for at in 0..3 {
         eventually("each server has them all", async || {
@@ -77,6 +91,12 @@ async fn assert_opens(release: &Path) {
         })
         .await;
     }
+
+    // Under state machine versions 1 and 2, this hold got no lease version.
+    let renew = |ttl| run(&processes, &format!("renew exclusive --id ann --json --ttl {ttl}"));
+    assert_eq!(renew("1h")["remaining_ms"], 3_600_000);
+    assert_eq!(renew("2h --extend-only")["remaining_ms"], 7_200_000);
+    run(&processes, "unlock exclusive --id ann");
 
     // The cluster accepts new requests, and its fencing tokens keep increasing.
     let token = |value: &Value| value["fencing_token"].as_u64().expect("a token");
@@ -112,9 +132,9 @@ fn assert_preserved(at: &str, before: &Value, now: &Value) {
     }
 }
 
-/// What users see of the locks, the limits, the state machine version, and the history of
-/// each server.
-async fn visible_state(processes: &Processes) -> Value {
+/// What users see of the locks, the limits, the state machine version, and the history of each of
+/// the first `running` servers.
+async fn visible_state(processes: &Processes, running: usize) -> Value {
     let list = run(processes, "list --json");
     let names = list
         .as_array()
@@ -124,8 +144,10 @@ async fn visible_state(processes: &Processes) -> Value {
     let locks: Vec<Value> =
         names.map(|name| run(processes, &format!("get {name} --json"))).collect();
     let version = eventually("a status", async || processes.status(0).await).await.rules;
-    let history: Vec<Value> =
-        processes.servers.iter().map(|server| ended_holds(processes, &server.listen)).collect();
+    let history: Vec<Value> = processes.servers[..running]
+        .iter()
+        .map(|server| ended_holds(processes, &server.listen))
+        .collect();
     json!({ "list": list, "locks": locks, "limits": run(processes, "limits --json"), "rules": version, "history": history })
 }
 
@@ -163,13 +185,13 @@ async fn write(release: &Path) {
     }
     // Servers buffer their history. Query it, which makes them write it to disk before they
     // are killed.
-    visible_state(&processes).await;
+    visible_state(&processes, 3).await;
     restart(&mut processes).await;
     create_locks(&processes, &mut holders, IN_THE_LOG).await;
     drop(holders);
-    visible_state(&processes).await;
+    visible_state(&processes, 3).await;
     restart(&mut processes).await;
-    let text = serde_json::to_string_pretty(&visible_state(&processes).await).expect("JSON");
+    let text = serde_json::to_string_pretty(&visible_state(&processes, 3).await).expect("JSON");
     std::fs::write(release.join("data.json"), text + "\n").expect("a writable directory");
     (0..3).for_each(|at| processes.kill(at));
     processes.pack(&release.join("data.tar.gz"));

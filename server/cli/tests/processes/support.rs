@@ -82,16 +82,10 @@ impl Processes {
         processes
     }
 
-    /// Starts three servers from an archive that [`Processes::pack`] has created.
-    pub async fn start_from(archive: &Path) -> Processes {
-        Processes::start_from_with(archive, &[]).await
-    }
-
-    /// Like [`Processes::start_from`], with additional `flags`.
-    pub async fn start_from_with(archive: &Path, flags: &[&str]) -> Processes {
-        let mut processes = Processes::of(3, flags);
+    /// Configures three servers, with the data of an archive that [`Processes::pack`] has created.
+    pub fn unpack(archive: &Path, flags: &[&str]) -> Processes {
+        let processes = Processes::of(3, flags);
         processes.tar("-xzf", archive, &[]);
-        processes.spawn_all().await;
         processes
     }
 
@@ -145,7 +139,8 @@ impl Processes {
         processes
     }
 
-    async fn spawn_all(&mut self) {
+    /// Starts all servers, and waits until they are ready.
+    pub async fn spawn_all(&mut self) {
         for at in 0..self.servers.len() {
             self.spawn(at);
         }

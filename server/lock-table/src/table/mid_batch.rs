@@ -49,7 +49,6 @@ impl<'a> MidBatchView<'a> {
         no_room() -> Option<Rejection>;
         no_room_for_mark(name: &Name) -> Option<Rejection>;
         done_marks_percent() -> u64;
-        check_unary_annotations() -> Result<(), Rejection>;
 
         // Usage by principal.
         teams() -> impl Iterator<Item = (&'a str, TeamCounts)>;

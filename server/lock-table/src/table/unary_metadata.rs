@@ -13,7 +13,7 @@ use crate::types::{Metadata, Rejection, SessionId, Token};
 impl LockTable {
     /// Fails if the cluster's state machine version does not have
     /// [`Command::UnaryAnnotate`](crate::Command::UnaryAnnotate).
-    pub fn check_unary_annotations(&self) -> Result<(), Rejection> {
+    fn check_unary_annotations(&self) -> Result<(), Rejection> {
         if self.rules() >= RULES_OF_UNARY_ANNOTATIONS {
             return Ok(());
         }

@@ -16,7 +16,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::pin::pin;
 use std::time::Duration;
 
-use lock_table::{Command, MidBatchView, RULES_OF_WAITS};
+use lock_table::Command;
 use raftlock_proto::reason;
 use raftlock_proto::v1::{LockRequest, LockResponse, OpError};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -57,14 +57,6 @@ pub struct WaitingCall {
     pub machine: Option<Machine>,
 }
 
-impl WaitingCall {
-    /// Whether this call is a long poll and `predicate` holds for this server's lock table.
-    fn is_long_poll_and(&self, predicate: impl FnOnce(MidBatchView<'_>) -> bool) -> bool {
-        self.request.answer_ms > 0
-            && self.machine.as_ref().is_some_and(|machine| machine.read_unsynchronized(predicate))
-    }
-}
-
 impl Guarded for WaitingCall {
     fn operation(&self) -> Operation {
         self.request.operation()
@@ -87,9 +79,11 @@ impl Guarded for WaitingCall {
     }
 
     fn is_continuation(&self) -> bool {
-        self.is_long_poll_and(|table| {
-            self.command().is_some_and(|command| table.is_repeat(&command))
-        })
+        let is_long_poll = self.request.answer_ms > 0;
+        is_long_poll
+            && self.machine.as_ref().zip(self.command()).is_some_and(|(machine, command)| {
+                machine.read_unsynchronized(|table| table.is_repeat(&command))
+            })
     }
 }
 
@@ -110,18 +104,6 @@ pub async fn lock(
     call: WaitingCall,
     mut options: CallOptions<'_>,
 ) -> Result<LockResponse, Status> {
-    // Reject long polls before state machine version 2. The leader might not know `answer_ms`, and
-    // a client could not cancel its wait between two polls.
-    let lacks_long_polls =
-        |table: MidBatchView<'_>| table.settings().is_some() && table.rules() < RULES_OF_WAITS;
-    if options.forwarding == Forwarding::Allowed && call.is_long_poll_and(lacks_long_polls) {
-        return Err(status::invalid(
-            // Do not reword: released Go, JavaScript and Java clients look for `answerMs` in
-            // this message.
-            "answer_ms: long polling requires state machine version 2 (`rules` in `raftlock status`); retry without answerMs",
-        ));
-    }
-
     let WaitingCall { mut request, machine } = call;
     let id = (&request.client_id, &request.resource_id, &request.request_id);
     let id = (access.limits_streams() && !request.request_id.is_empty())

@@ -27,7 +27,7 @@ use super::plan::{Change, ClusterView, KnownMember};
 use super::roster::Roster;
 use super::version_upgrade::{SERVED_FOR, UpgradeCountdown};
 use crate::config::{MEMBERS_MAX, VOTERS_MAX};
-use crate::proposer::{CommandClass, Proposer};
+use crate::proposer::{CommandClass, Proposer, before_serving};
 use crate::raft::handle::MemberPosition;
 use crate::raft::leadership::rank::LeaderRank;
 use crate::raft::{ChangeRejected, Member, MembershipState, RaftHandle, ServingTerm};
@@ -138,7 +138,7 @@ impl Controller {
 
     /// Upgrades the state machine version once all members have supported a newer one for a day.
     /// All must be alive, because an unreachable member may come back downgraded. The caller holds
-    /// the `turn` mutex, so no server of an older release can join in the meantime.
+    /// the `turn` mutex, so no server without that version can join in the meantime.
     async fn upgrade_version(&self, membership: &MembershipState) -> Result<(), ChangeRejected> {
         let used = self.0.raft.machine().read_unsynchronized(|table| table.rules());
         let Some(rules) = membership.rules().filter(|rules| *rules > used) else { return Ok(()) };
@@ -157,10 +157,7 @@ impl Controller {
         // The upgrade takes effect with the next batch, so force one by rewriting the settings.
         // Otherwise `status` on an idle cluster would still report that a downgrade is possible.
         self.set(self.settings()?).await?;
-        tracing::info!(
-            rules,
-            "state machine version upgraded: servers can no longer be downgraded to a release that does not support it"
-        );
+        before_serving::log_upgrade(rules);
         Ok(())
     }
 
@@ -228,8 +225,7 @@ impl Controller {
             )));
         }
 
-        let used = self.0.raft.machine().read_unsynchronized(|table| table.rules());
-        let rules = used.max(self.0.proposer.rules());
+        let rules = self.0.raft.machine().version_to_serve().max(self.0.proposer.rules());
         if member.rules < rules {
             return Err(ChangeRejected::Not(format!(
                 "{} supports state machine versions up to {}, but the cluster uses {rules}: upgrade that server",

@@ -427,7 +427,7 @@ mod tests {
             Default::default(),
             history::in_memory(),
             None,
-            lock_table::RULES_NEWEST,
+            lock_table::RULES_SERVED,
         )
     }
 

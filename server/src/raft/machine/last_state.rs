@@ -10,7 +10,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use futures_util::{FutureExt, TryStreamExt};
-use lock_table::{Limits, LockTable, RULES_NEWEST};
+use lock_table::{Limits, LockTable, RULES_SERVED};
 use openraft::RaftLogReader;
 use openraft::storage::RaftStateMachine;
 use raftlock_proto::v1::LockSummary;
@@ -53,7 +53,7 @@ impl LastState {
 
         let past = Past::new(SystemClock::shared(), None);
         let mut machine =
-            Machine::new(store.clone(), Default::default(), past.into(), None, RULES_NEWEST);
+            Machine::new(store.clone(), Default::default(), past.into(), None, RULES_SERVED);
 
         let mut next = 0;
         if let Some(snapshot) = machine.get_current_snapshot().await? {

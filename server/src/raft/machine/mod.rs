@@ -19,6 +19,7 @@ mod removed;
 mod storage_suite;
 
 use std::io;
+use std::ops::RangeInclusive;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -94,8 +95,8 @@ struct MachineShared {
     logged_before: u64,
     /// The commit index that a leader first reported after this server started.
     committed_before: OnceLock<u64>,
-    /// The newest state machine version that this server reports as supported.
-    rules: u32,
+    /// The state machine versions under which this server serves.
+    rules: RangeInclusive<u32>,
 }
 
 #[derive(Default)]
@@ -120,7 +121,7 @@ impl Machine {
         streams: Arc<Streams>,
         past: Arc<Past>,
         witness: Option<Arc<dyn Witness>>,
-        rules: u32,
+        rules: RangeInclusive<u32>,
     ) -> Self {
         let logged_before = store.log_state().last.unwrap_or_default();
         let mut state = MachineState::default();
@@ -292,6 +293,12 @@ impl Machine {
         self.lock().membership.membership().nodes().map(|(_, member)| member.rules).min()
     }
 
+    /// The state machine version for this server's next batch as leader: the lock table's, or the
+    /// oldest that this server serves, if that is newer.
+    pub fn version_to_serve(&self) -> u32 {
+        self.read_unsynchronized(|table| table.rules()).max(*self.0.rules.start())
+    }
+
     /// Hashes of the lock table at certain log indexes, from this server and its leaders. Comparing
     /// them detects divergence.
     pub fn marks(&self) -> &Marks {
@@ -337,7 +344,7 @@ impl Machine {
     /// Rejects data that needs a newer state machine version than this server reports as supported.
     /// (A version that this binary does not know at all already fails to decode.)
     fn check_version(&self, found: u32) -> io::Result<()> {
-        let known = self.0.rules;
+        let known = *self.0.rules.end();
         if found <= known {
             return Ok(());
         }
@@ -604,7 +611,7 @@ mod tests {
     use std::task::{Context, Waker};
 
     use lock_table::{
-        CallId, Command, Limits, LockMode, Metadata, Name, Owner, RULES_OLDEST, Settings, Token,
+        CallId, Command, Limits, LockMode, Metadata, Name, Owner, RULES_SERVED, Settings, Token,
         Ttl,
     };
     use openraft::RaftSnapshotBuilder;
@@ -626,7 +633,7 @@ mod tests {
             Default::default(),
             crate::observers::history::in_memory(),
             None,
-            RULES_OLDEST,
+            RULES_SERVED,
         );
         let settings = Settings { limits: Limits::standard(), voters: 3 };
         let mut commands = vec![Command::Configure { settings, token_start: Token::new(0) }];

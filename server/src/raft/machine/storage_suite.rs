@@ -20,7 +20,7 @@ impl StoreBuilder<Types, LogStore, Machine, tempfile::TempDir> for RealStore {
             Default::default(),
             crate::observers::history::in_memory(),
             None,
-            lock_table::RULES_NEWEST,
+            lock_table::RULES_SERVED,
         );
         Ok((dir, LogStore(store, Default::default(), Default::default()), machine))
     }

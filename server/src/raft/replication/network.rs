@@ -655,7 +655,7 @@ mod tests {
         let past = crate::observers::history::in_memory();
         let factory = NetworkFactory {
             links,
-            machine: Machine::new(store, Default::default(), past, None, lock_table::RULES_NEWEST),
+            machine: Machine::new(store, Default::default(), past, None, lock_table::RULES_SERVED),
             append_limit,
             heartbeats: Arc::new(Heartbeats::new(&crate::config::Config::new("n1", dir))),
             ranks: Arc::default(),

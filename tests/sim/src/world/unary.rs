@@ -309,9 +309,6 @@ impl UnaryClient {
             let status = match response {
                 Ok(response) if response.queued => continue,
                 Ok(response) => return Some((response, sent)),
-                // The cluster still runs state machine version 1, which does not support
-                // long polling.
-                Err(status) if status.message().contains("answerMs") => return None,
                 Err(status) => status,
             };
             match status.code() {

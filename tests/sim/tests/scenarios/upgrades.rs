@@ -3,11 +3,14 @@
 
 use std::time::Duration;
 
-use lock_table::{RULES_NEWEST, RULES_OLDEST};
+use lock_table::RULES_NEWEST;
 use raftlock_sim::world::scenario::{Cluster, Load, Server, scenario};
 
 use crate::assert_rejected;
 use crate::members::{grow_to_three, join, join_request, until_dead, until_members};
+
+/// The version that the simulated cluster upgrades from.
+const PREVIOUS: u32 = RULES_NEWEST - 1;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -21,17 +24,13 @@ fn a_new_cluster_starts_with_the_newest_version() {
 
 #[test]
 fn the_version_is_upgraded_a_day_after_the_last_member_supports_it() {
-    const TOKEN_FLOOR: u64 = 1 << 60;
     scenario(async |cluster| {
         let all_use = |version| {
             cluster.running().iter().all(|server| cluster.status(server).rules == version)
         };
-        cluster.configure_all(|settings| settings.max_version = RULES_OLDEST);
+        cluster.configure_all(|settings| settings.versions = PREVIOUS..=PREVIOUS);
         grow_to_three(cluster).await;
         let load = Load::start(cluster);
-        // The token floor (a lower bound for fencing tokens) requires the newer version, so it
-        // takes effect only after the switch.
-        cluster.configure_all(|settings| settings.config.token_floor = TOKEN_FLOOR);
         for server in ["n1", "n2", "n3"] {
             load.continues().await;
             upgrade(cluster, server).await;
@@ -46,7 +45,7 @@ fn the_version_is_upgraded_a_day_after_the_last_member_supports_it() {
         cluster.jump_clocks(2 * HOUR);
         load.continues().await;
         load.continues().await;
-        assert!(all_use(RULES_OLDEST), "a member does not support the newer version");
+        assert!(all_use(PREVIOUS), "a member does not support the newer version");
 
         // Upgrading the last member restarts the countdown. Neither a plain restart nor a leader
         // change resets it.
@@ -65,17 +64,13 @@ fn the_version_is_upgraded_a_day_after_the_last_member_supports_it() {
         cluster.jump_clocks(2 * HOUR);
         until_left(cluster, Duration::ZERO).await;
         load.continues().await;
-        assert!(all_use(RULES_OLDEST), "a member is down");
-        assert!(cluster.status("n4").last_token < TOKEN_FLOOR);
+        assert!(all_use(PREVIOUS), "a member is down");
         cluster.start(old_leader).await;
         cluster.until("the version is upgraded", || all_use(RULES_NEWEST)).await;
-        cluster
-            .until("the token floor applies", || cluster.status("n1").last_token >= TOKEN_FLOOR)
-            .await;
         load.continues().await;
 
         // From now on, an older server can neither read the log nor join.
-        cluster.configure("n3", |settings| settings.max_version = RULES_OLDEST);
+        cluster.configure("n3", |settings| settings.versions = PREVIOUS..=PREVIOUS);
         cluster.stop("n3").await;
         let error = match cluster.try_start("n3").await {
             Ok(()) => cluster.exit_error("n3").await,
@@ -87,7 +82,7 @@ fn the_version_is_upgraded_a_day_after_the_last_member_supports_it() {
             .member
             .iter_mut()
             .flat_map(|member| &mut member.node)
-            .for_each(|node| node.rules = RULES_OLDEST);
+            .for_each(|node| node.rules = PREVIOUS);
         assert_rejected(join(cluster, request).await, "upgrade that server");
         load.finish().await;
     });
@@ -96,7 +91,7 @@ fn the_version_is_upgraded_a_day_after_the_last_member_supports_it() {
 /// Restarts a server with support for the newest state machine version, and waits until every
 /// server lists that version for it.
 async fn upgrade(cluster: &Cluster, server: Server) {
-    cluster.configure(server, |settings| settings.max_version = RULES_NEWEST);
+    cluster.configure(server, |settings| settings.versions = PREVIOUS..=RULES_NEWEST);
     cluster.restart(server).await;
     let knows = |observer| {
         cluster.member(observer, server).is_some_and(|member| member.rules == RULES_NEWEST)

@@ -248,6 +248,7 @@ fn to_failure(error: &NodeError) -> Failure {
         NodeError::Listen { .. } => Failure::Other(format!("--{text}")),
         NodeError::Store(_)
         | NodeError::Raft(_)
+        | NodeError::PeerTooOld(_)
         | NodeError::NotRemoved
         | NodeError::System(_)
         | NodeError::Panicked(_) => Failure::Other(text),

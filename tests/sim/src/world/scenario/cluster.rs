@@ -3,12 +3,13 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lock_table::RULES_NEWEST;
+use lock_table::RULES_SERVED;
 use raftlock::Client;
 use raftlock_proto::peer::peer_client::PeerClient;
 use raftlock_proto::v1::admin_client::AdminClient;
@@ -56,8 +57,8 @@ pub struct ServerSettings {
     pub config: Config,
     /// The settings that are not in `config`.
     pub extra: ExtraConfig,
-    /// The newest state machine version that the server supports.
-    pub max_version: u32,
+    /// The state machine versions under which the server serves.
+    pub versions: RangeInclusive<u32>,
     /// How long each commit takes. Initially zero.
     pub fsync_time: Duration,
 }
@@ -459,7 +460,7 @@ impl Cluster {
                 ..hosts::config(server, server.to_owned(), &[], 0)
             };
             let (extra, fsync_time) = Default::default();
-            (server, ServerSettings { config, extra, max_version: RULES_NEWEST, fsync_time })
+            (server, ServerSettings { config, extra, versions: RULES_SERVED, fsync_time })
         });
         let mut conditions = Conditions::uniform(Duration::from_millis(2), Duration::ZERO);
         conditions.lookup = SLOW_LOOKUP;
@@ -488,7 +489,7 @@ impl Cluster {
 
     /// Runs one server. This is the main task of its simulated host.
     async fn serve(self, server: Server) -> turmoil::Result {
-        let ServerSettings { config, extra, max_version, fsync_time } =
+        let ServerSettings { config, extra, versions, fsync_time } =
             self.settings.borrow()[server].clone();
         let Network { closed_hosts, moved, .. } = self.network.clone();
         let usual = hosts::environment(1.0, Some(self.checker.of(server)), closed_hosts, moved);
@@ -501,7 +502,7 @@ impl Cluster {
             net: Arc::new(self.network.of(server).expect("the network has conditions")),
             clock: Arc::new(OffsetClock { clock: usual.clock.clone(), offset: self.clock_offset }),
             space: Arc::new(SimSpace { host: server, low_disks: self.low_disks }),
-            rules: max_version,
+            rules: versions,
             ..usual
         };
         let manager = ServiceManager::default();
