@@ -25,45 +25,19 @@ use crate::types::{
 };
 
 /// The oldest state machine version that this code can apply. A version defines what a batch does
-/// to a table, so every behavior change needs a new version. Because each batch specifies its
-/// version, a newer server can replay the log of an older one, which allows rolling upgrades.
+/// to a table, so every behavior change needs a new version. Each batch specifies its version, so
+/// old logs replay with identical results.
 pub const RULES_OLDEST: u32 = 1;
 
-/// The newest state machine version.
-///
-/// - 2: a waiting unary call can still be canceled after it was retried; see `table/unary.rs`.
-/// - 3: the leases of unary locks have a [`LeaseVersion`], the metadata of unary locks can be
-///   replaced, the minimum fencing token of an existing cluster can be raised, and jobs can
-///   be periodic.
+/// The newest state machine version. `table/old_rules.rs` lists what the older ones lack.
 ///
 /// Versions 1 to 3 are released and frozen: their outputs, snapshots and fingerprints (state
-/// hashes) must never change. When this code applies a batch of an older version, it ignores any
-/// fields that later versions added. A server of an older release would skip those fields, and both
-/// must reach the same state.
+/// hashes) must never change.
 pub const RULES_NEWEST: u32 = 3;
 
 /// The state machine versions under which a leader serves requests. It upgrades a table of an older
 /// version first, so older versions are needed only to apply entries that another leader wrote.
 pub const RULES_SERVED: RangeInclusive<u32> = 3..=RULES_NEWEST;
-
-/// From this version on, a waiting unary request that has a request ID can be canceled even after a
-/// retry: by canceling its most recent `Lock` call, or by an `Unlock` with that ID.
-pub const RULES_OF_WAITS: u32 = 2;
-
-/// From this version on, unary leases have a [`LeaseVersion`], and [`Command::UnaryRenew`] honors
-/// `at_least` and `version`.
-pub const RULES_OF_LEASE_VERSIONS: u32 = 3;
-
-/// From this version on, [`Command::RaiseTokenFloor`] may be proposed. An older server cannot
-/// decode that command.
-pub const RULES_OF_TOKEN_FLOOR: u32 = 3;
-
-/// From this version on, a request may carry a [`JobSchedule`].
-pub const RULES_OF_SCHEDULES: u32 = 3;
-
-/// From this version on, [`Command::UnaryAnnotate`] may be proposed. An older server cannot decode
-/// that command.
-pub const RULES_OF_UNARY_ANNOTATIONS: u32 = 3;
 
 /// Maximum size of an encoded batch. A larger one would delay replication to a slow follower for
 /// longer than a heartbeat interval.
@@ -82,9 +56,8 @@ pub struct Batch {
     pub stamp: u64,
     /// The cluster time elapsed since the previous batch, as measured and capped by the proposer.
     pub dt_ms: u64,
-    /// The proposer's wall clock, as Unix time; 0 if the leader runs an older release that does not
-    /// set it. It provides the timestamps for the lock history and for the runs of periodic jobs.
-    /// No lease depends on it.
+    /// The proposer's wall clock, as Unix time; 0 if unknown, as in old logs. It provides the
+    /// timestamps for the lock history and for the runs of periodic jobs. No lease depends on it.
     pub wall_ms: u64,
     /// Whether the batch contains every renewal that the proposer had received. If not, cluster
     /// time does not advance, and no lease or wait expires in this batch. Otherwise a lease could
@@ -97,10 +70,10 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Creates an empty batch with the oldest state machine version.
+    /// Creates an empty batch with the newest state machine version.
     pub fn new(dt_ms: u64) -> Self {
         Self {
-            rules: RULES_OLDEST,
+            rules: RULES_NEWEST,
             stamp: 0,
             dt_ms,
             wall_ms: 0,
@@ -197,7 +170,8 @@ pub enum Command {
     },
     /// Releases the lock or queue position of a `Lock` call that was canceled or timed out before
     /// its response. Has no effect if a later call has retried the request, because that call may
-    /// have received the grant. For abandoning the retry itself, see [`RULES_OF_WAITS`].
+    /// have received the grant. If the request has a request ID and is still waiting, the
+    /// most recent retry can be abandoned instead.
     UnaryAbandon { owner: Owner, name: Name, request_id: Option<RequestId>, call: CallId },
     /// Releases a unary lock and marks its request ID finished, so that a delayed duplicate of its
     /// [`Command::UnaryLock`] is rejected.
@@ -492,6 +466,7 @@ mod tests {
                 renew(None, None, None, LeaseVersion::NONE),
                 renew(Some(Token::new(0)), Some(Ttl::new(1_000)), None, LeaseVersion::NONE),
             ],
+            rules: 1,
             ..Batch::new(150)
         }
     }
@@ -541,7 +516,7 @@ mod tests {
             revoke(false, None),
             revoke(true, reason),
         ];
-        Batch { commands, ..Batch::new(1) }
+        Batch { rules: 1, commands, ..Batch::new(1) }
     }
 
     #[test]

@@ -151,9 +151,8 @@ mod table;
 mod types;
 
 pub use command::{
-    BATCH_BYTES_MAX, Batch, Command, JobSchedule, RULES_NEWEST, RULES_OF_LEASE_VERSIONS,
-    RULES_OF_SCHEDULES, RULES_OF_TOKEN_FLOOR, RULES_OF_UNARY_ANNOTATIONS, RULES_OF_WAITS,
-    RULES_OLDEST, RULES_SERVED, Renewal, SEAL_BYTES_MAX,
+    BATCH_BYTES_MAX, Batch, Command, JobSchedule, RULES_NEWEST, RULES_OLDEST, RULES_SERVED,
+    Renewal, SEAL_BYTES_MAX,
 };
 pub use envelope::DecodeError;
 pub use limits::{

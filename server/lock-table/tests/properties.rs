@@ -93,7 +93,7 @@ proptest! {
         prop_assert!(table == twin);
     }
 
-    /// A server of an older release skips the command fields added in state machine version 3,
+    /// A server that wrote an old log skipped the command fields added in state machine version 3,
     /// while a current server decodes them. Both can be in a cluster that runs version 1 or 2, so
     /// both must end up with the same table.
     #[test]

@@ -1,4 +1,4 @@
-//! Checks that current code reads the logs and snapshots of older releases with identical results.
+//! Checks that current code reads the logs and snapshots of old data with identical results.
 //! For each state machine version (`rules` in the code), `tests/rules` has a log, a snapshot, and
 //! the fingerprint (state hash) of the resulting table.
 //!
@@ -123,7 +123,6 @@ fn write(rules: u32) {
         "state machine version {rules} is released and frozen: raise RULES_NEWEST to change an outcome"
     );
     let mut interpreter = Interpreter::new();
-    interpreter.run_block(&[&format!("rules {rules}")]);
     interpreter.run_block(&SCRIPT.lines().collect::<Vec<_>>());
     fs::write(path(rules, "log"), joined(interpreter.log())).expect("a writable directory");
     let mut table = interpreter.table();

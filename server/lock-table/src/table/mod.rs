@@ -12,6 +12,7 @@ mod fingerprint;
 mod grant;
 mod memory;
 mod mid_batch;
+mod old_rules;
 mod principals;
 mod records;
 mod requests;
@@ -468,7 +469,7 @@ mod tests {
         table.begin(newest.clone()).expect("a supported version");
         while !table.step(usize::MAX, &mut Vec::new()) {}
         let fell = BeginError::RulesFell { found: RULES_OLDEST, seen: RULES_NEWEST };
-        assert_eq!(table.begin(Batch::new(5)), Err(fell));
+        assert_eq!(table.begin(Batch { rules: RULES_OLDEST, ..Batch::new(5) }), Err(fell));
         assert_eq!(table.now(), ClusterTime::new(5), "without effect");
         table.begin(newest).expect("a supported version");
     }

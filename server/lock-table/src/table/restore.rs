@@ -301,7 +301,7 @@ mod tests {
         });
         commands.extend(more);
         let mut table = LockTable::new();
-        table.begin(Batch { commands, ..Batch::new(0) }).expect("a supported version");
+        table.begin(Batch { rules: 1, commands, ..Batch::new(0) }).expect("a supported version");
         while !table.step(100, &mut Vec::new()) {}
         table
     }

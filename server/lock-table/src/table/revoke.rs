@@ -12,13 +12,10 @@ use crate::outcome::{EndCause, Event, Outcome, Output, ReleaseCause, RevokedHold
 use crate::session::{RequestState, SessionKind};
 use crate::types::{ClusterTime, Name, Rejection, RevocationCause, Sequence, Token};
 
-/// Maximum number of revoked holds that have not ended. A client that resumes its session gets a
-/// message for each of its revoked holds, and they must all fit into its 4 MiB send queue.
+/// Maximum number of revoked holds that have not ended, per holder. All owners of one principal
+/// count as one holder. A client that resumes its session gets a message for each of its revoked
+/// holds, and they must all fit into its 4 MiB send queue.
 const REVOCATIONS_MAX: u64 = 4_096;
-
-/// From this state machine version on, [`REVOCATIONS_MAX`] applies per holder, where all owners of
-/// one principal count as one holder. In earlier versions, it applies to the whole table.
-const RULES_OF_REVOCATIONS_BY_HOLDER: u32 = 3;
 
 /// Each holder's revoked holds, cached so that checking [`REVOCATIONS_MAX`] need not scan all
 /// revocations.
@@ -109,7 +106,7 @@ impl LockTable {
     fn count_revocation(&mut self, sequence: Sequence) -> Result<(), Rejection> {
         let pending = self.revocations.len();
         let max = REVOCATIONS_MAX;
-        if self.rules() < RULES_OF_REVOCATIONS_BY_HOLDER {
+        if !self.limits_revocations_per_holder() {
             let full = Rejection::LimitReached { what: "revoked locks", max };
             return if pending as u64 >= max { Err(full) } else { Ok(()) };
         }

@@ -11,7 +11,7 @@
 //! without a schedule is never replaced.
 
 use super::{HoldEnd, LockTable};
-use crate::command::{JobSchedule, RULES_OF_SCHEDULES};
+use crate::command::JobSchedule;
 use crate::outcome::EndCause;
 use crate::types::{LockMode, Name, Owner, ScheduledRun, Sequence, Token};
 
@@ -35,8 +35,7 @@ const EARLY_RUNS_MAX: usize = 256;
 
 impl LockTable {
     /// Builds the record of a run, with its start time, for a new request that has a schedule.
-    /// Returns `None` if the schedule does not apply. It applies only to a single exclusive lock,
-    /// and only from state machine version 3 on.
+    /// Returns `None` if the schedule does not apply. It applies only to a single exclusive lock.
     pub(crate) fn scheduled_run(
         &self,
         schedule: Option<Box<JobSchedule>>,
@@ -44,7 +43,7 @@ impl LockTable {
         mode: LockMode,
     ) -> Option<Box<ScheduledRun>> {
         let JobSchedule { period_ms, min_gap_ms, elapsed_ms } = *schedule?;
-        let applies = self.rules() >= RULES_OF_SCHEDULES
+        let applies = self.has_schedules()
             && self.wall_ms > 0
             && names.len() == 1
             && mode == LockMode::Exclusive;

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use super::LockTable;
 use super::grant::EndingSession;
 use super::unary::{UNARY_WAIT_LEASE_MS, UnaryKey};
-use crate::command::{RULES_OF_TOKEN_FLOOR, Renewal};
+use crate::command::Renewal;
 use crate::limits::{Limits, Settings, check_len};
 use crate::outcome::{EndCause, Event, Outcome, Output};
 use crate::session::{ONLY_TICKET, Request, Session, SessionKind, StreamSession};
@@ -69,11 +69,8 @@ impl LockTable {
     }
 
     pub(crate) fn raise_token_floor(&mut self, floor: Token) -> Result<Outcome, Rejection> {
-        if self.rules() < RULES_OF_TOKEN_FLOOR {
-            return Err(Rejection::invalid(
-                "token_floor",
-                format!("requires state machine version {RULES_OF_TOKEN_FLOOR}"),
-            ));
+        if !self.has_token_floor() {
+            return Err(Rejection::invalid("token_floor", "requires state machine version 3"));
         }
         self.header.token_last = self.header.token_last.max(floor);
         Ok(Outcome::TokenFloorRaised { floor: self.header.token_last })

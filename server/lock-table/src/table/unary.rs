@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 
 use super::requests::Entered;
 use super::{HoldEnd, LockTable};
-use crate::command::RULES_OF_WAITS;
 use crate::finished_ids::IdHash;
 use crate::limits::check_len;
 use crate::outcome::{ContentionKind, EndCause, Outcome};
@@ -133,7 +132,7 @@ impl LockTable {
         // request that the other relies on.
         let is_retry = self.request(sequence).is_queued()
             && key.request_id.is_some()
-            && self.rules() >= RULES_OF_WAITS;
+            && self.can_cancel_retried_waits();
 
         // Detect a second call for the same request. A server that proposes its call again after a
         // grant reuses the call ID, and so does not count.
@@ -263,7 +262,7 @@ impl LockTable {
             // the owner's calls to cancel. It must not have a fencing token: a waiter has none yet,
             // so a token refers to an earlier hold.
             let names_a_wait =
-                key.request_id.is_some() && token.is_none() && self.rules() >= RULES_OF_WAITS;
+                key.request_id.is_some() && token.is_none() && self.can_cancel_retried_waits();
             if names_a_wait && let Some(session) = self.unary.queued.get(&key).copied() {
                 self.end_session(session, EndCause::Closed);
             }

@@ -9,7 +9,6 @@
 
 use super::LockTable;
 use super::unary::UnaryKey;
-use crate::command::RULES_OF_LEASE_VERSIONS;
 use crate::outcome::Outcome;
 use crate::session::SessionKind;
 use crate::types::{CallId, LeaseVersion, Name, Owner, Rejection, SessionId, Token, Ttl};
@@ -23,7 +22,7 @@ impl LockTable {
         at_least: Option<Ttl>,
         version: LeaseVersion,
     ) -> Result<Outcome, Rejection> {
-        let has_versions = self.rules() >= RULES_OF_LEASE_VERSIONS;
+        let has_versions = self.has_lease_versions();
         let requested = if has_versions { ttl.or(at_least) } else { ttl };
         if let Some(requested) = requested {
             self.check_ttl(requested)?;
@@ -102,7 +101,7 @@ impl LockTable {
     /// and reacquires a lock, and then a delayed renewal without a fencing token arrives. With a
     /// counter per lease, its version could match the new lease.
     pub(super) fn issue_lease_version(&mut self, session: SessionId) -> LeaseVersion {
-        if self.rules() < RULES_OF_LEASE_VERSIONS {
+        if !self.has_lease_versions() {
             return LeaseVersion::NONE;
         }
 

@@ -5,24 +5,11 @@
 
 use super::LockTable;
 use super::unary::UnaryKey;
-use crate::command::RULES_OF_UNARY_ANNOTATIONS;
 use crate::outcome::Outcome;
 use crate::session::SessionKind;
 use crate::types::{Metadata, Rejection, SessionId, Token};
 
 impl LockTable {
-    /// Fails if the cluster's state machine version does not have
-    /// [`Command::UnaryAnnotate`](crate::Command::UnaryAnnotate).
-    fn check_unary_annotations(&self) -> Result<(), Rejection> {
-        if self.rules() >= RULES_OF_UNARY_ANNOTATIONS {
-            return Ok(());
-        }
-        let problem = format!(
-            "updates require state machine version {RULES_OF_UNARY_ANNOTATIONS} (`rules` in `raftlock status`)"
-        );
-        Err(Rejection::invalid("metadata", problem))
-    }
-
     pub(crate) fn unary_annotate(
         &mut self,
         key: &UnaryKey,
@@ -30,7 +17,10 @@ impl LockTable {
         metadata: Metadata,
         number: u64,
     ) -> Result<Outcome, Rejection> {
-        self.check_unary_annotations()?;
+        if !self.has_unary_annotations() {
+            let problem = "updates require state machine version 3 (`rules` in `raftlock status`)";
+            return Err(Rejection::invalid("metadata", problem));
+        }
         let Some(session) = self.unary_holder(key, token) else {
             return Ok(Outcome::UnaryNotHolder { holder: None });
         };

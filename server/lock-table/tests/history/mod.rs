@@ -264,7 +264,11 @@ pub fn initial_batch() -> Batch {
         ttl: Ttl::new(8_000),
         number: RenewalNumber::new(1),
     };
-    Batch { commands: vec![configure, open(0), open(1), open(2)], ..Batch::new(0) }
+    Batch {
+        rules: RULES_OLDEST,
+        commands: vec![configure, open(0), open(1), open(2)],
+        ..Batch::new(0)
+    }
 }
 
 pub fn name(number: u8) -> Name {

@@ -29,7 +29,9 @@
 //! - `incomplete` means that the leader left some renewals out of the batch, so nothing may expire
 //!   in it.
 //! - `stranger` resumes the session with the wrong secret.
-//! - `fresh` starts over with an unconfigured table, and `rules` sets the state machine version.
+//! - `fresh` starts over with an unconfigured table.
+//! - Scripts run under the newest state machine version. `start N` starts over with a configured
+//!   table of version N, and `rules` upgrades it.
 //! - `floor` makes all later fencing tokens higher than N.
 //! - In a value, `x*600` expands to 600 `x` characters.
 
@@ -53,6 +55,8 @@ pub struct Interpreter {
     /// Every applied batch, for [`Self::replay`].
     batches: Vec<Batch>,
     outputs: Vec<Vec<Output>>,
+    /// The state machine version of the next batch.
+    rules: u32,
     /// The leader's wall clock. It is unknown until a script sets it, and `advance` does not
     /// move it.
     wall_ms: u64,
@@ -78,17 +82,26 @@ enum Part {
 impl Interpreter {
     /// Starts with a configured table without sessions. Fencing tokens begin at 1.
     pub fn new() -> Self {
-        let mut interpreter = Self {
+        Self::configured(RULES_NEWEST)
+    }
+
+    fn unconfigured(rules: u32) -> Self {
+        Self {
             table: LockTable::new(),
             sessions: BTreeMap::new(),
             labels: BTreeMap::new(),
             batches: Vec::new(),
             outputs: Vec::new(),
+            rules,
             wall_ms: 0,
-        };
+        }
+    }
+
+    fn configured(rules: u32) -> Self {
+        let mut interpreter = Self::unconfigured(rules);
         let settings = Settings { limits: Limits::standard(), voters: 3 };
         let configure = Command::Configure { settings, token_start: Token::new(0) };
-        interpreter.apply(Batch { commands: vec![configure], ..Batch::new(0) });
+        interpreter.apply(Batch { rules, commands: vec![configure], ..Batch::new(0) });
         interpreter
     }
 
@@ -172,24 +185,20 @@ impl Interpreter {
                 vec![render::resumed(subject, view.flatten())]
             }
             "counts" => vec![render::counts(&self.table)],
-            // A script uses the oldest state machine version until this command upgrades it.
+            "start" => {
+                *self = Self::configured(subject.parse().expect("a state machine version"));
+                vec![]
+            }
             "rules" => {
-                let rules = subject.parse().expect("a state machine version");
-                self.run(Batch { rules, ..Batch::new(0) }, &[])
+                self.rules = subject.parse().expect("a state machine version");
+                self.run(Batch::new(0), &[])
             }
             "wall" => {
                 self.wall_ms = ms(subject);
                 vec![]
             }
             "fresh" => {
-                *self = Self {
-                    table: LockTable::new(),
-                    sessions: BTreeMap::new(),
-                    labels: BTreeMap::new(),
-                    batches: Vec::new(),
-                    outputs: Vec::new(),
-                    wall_ms: 0,
-                };
+                *self = Self::unconfigured(RULES_NEWEST);
                 vec![]
             }
             "snapshot" => {
@@ -249,7 +258,7 @@ impl Interpreter {
     }
 
     fn run(&mut self, mut batch: Batch, labels: &[String]) -> Vec<String> {
-        batch.rules = batch.rules.max(self.table.rules());
+        batch.rules = self.rules;
         batch.wall_ms = self.wall_ms;
         let outputs = self.apply(batch);
         for output in &outputs {
