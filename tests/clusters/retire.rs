@@ -64,10 +64,7 @@ async fn a_partitioned_server_closes_old_and_new_connections_unless_they_carry_a
     let response = until_closed(TcpStream::connect(&address).await.expect("it is accepted")).await;
     assert!(response.starts_with("HTTP/1.1 503"), "{response}");
     eventually("GOAWAY again", async || (!takes_calls(&mut newer).await).then_some(())).await;
-    assert!(
-        takes_calls(&mut sdk).await,
-        "released SDKs read on the connection of their session stream"
-    );
+    assert!(takes_calls(&mut sdk).await, "the SDK reads on the connection of their session stream");
 
     cluster.heal();
     let is_moved = |response: &SessionResponse| {

@@ -7,7 +7,6 @@
 //! their sessions.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
@@ -94,9 +93,6 @@ pub struct RelayLink {
     broken: CancellationToken,
     /// Canceled when the leader has stopped responding.
     abandoned: CancellationToken,
-    /// Cleared when the leader turns out to run an older release without `Batch`. It never needs to
-    /// be set again, because upgrading that server restarts it, which replaces this `RelayLink`.
-    takes_batches: AtomicBool,
 }
 
 /// The stream on which the leader confirms its leadership. It closes when that server
@@ -152,7 +148,7 @@ impl RelayLink {
 
         let broken = CancellationToken::new();
         let abandoned = CancellationToken::new();
-        let link = RelayLink { leader, shared, broken, abandoned, takes_batches: true.into() };
+        let link = RelayLink { leader, shared, broken, abandoned };
         Ok((Arc::new(link), leading))
     }
 
@@ -167,15 +163,6 @@ impl RelayLink {
     /// the election.
     pub fn abandon_calls(&self) {
         self.abandoned.cancel();
-    }
-
-    /// Whether the leader may support `Batch`: true until it has rejected the method.
-    pub fn takes_batches(&self) -> bool {
-        self.takes_batches.load(Ordering::Relaxed)
-    }
-
-    pub fn note_no_batches(&self) {
-        self.takes_batches.store(false, Ordering::Relaxed);
     }
 
     /// Forwards a unary call to the leader, using `call` to send it. `limit` is the time left until

@@ -7,8 +7,8 @@
 //!   puts a quota error in the request's `unless_repeated` field, and the leader returns that error
 //!   unless the request is a retry.
 //! - Some operations need no permission if the caller already holds the lock. This server checks
-//!   that in its own lock table. It cannot leave the check to the leader, because a leader of
-//!   release 0.1.0 ignores `unless_repeated` and would grant the lock.
+//!   that in its own lock table. It cannot leave the check to the leader: `Renew` and `Unlock` have
+//!   no `unless_repeated`, and a waiter that has lost its permission must not count as a retry.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -163,8 +163,7 @@ impl Access {
         principal.refused.fetch_add(1, Ordering::Relaxed);
         if let Some(left_out) = principal.refusals.pass() {
             let address = address.map(tracing::field::display);
-            // Log the denial in the wording of earlier releases, because users' log pipelines match
-            // that text.
+            // The manual shows this wording for the audit log, and users' log pipelines match it.
             let problem = denial.to_string().replacen(
                 " does not have permission to ",
                 " has no right to ",

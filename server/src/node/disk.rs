@@ -44,7 +44,7 @@ pub fn check_may_restart(store: &Store) -> Result<(), NodeError> {
     }
     let Some(reason) = store.value(STALE) else { return Ok(()) };
 
-    // Older releases stored unconditional advice to empty the directory, so keep only the cause.
+    // Old data has unconditional advice to empty the directory, so keep only the cause.
     let reason = String::from_utf8_lossy(&reason);
     let cause = reason.split_once(". ").map_or(&*reason, |(cause, _)| cause);
     Err(NodeError::StaleStorage(advice::for_stale_storage(cause)))
@@ -111,7 +111,7 @@ mod tests {
     use crate::store::test_store;
 
     #[tokio::test]
-    async fn the_advice_that_an_older_release_stored_is_replaced() {
+    async fn the_advice_in_old_data_is_replaced() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let store = test_store(&dir);
         let cause = "the data directory was restored from a copy: this is boot 1";

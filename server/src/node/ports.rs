@@ -109,15 +109,15 @@ pub async fn serve_public(
     let reflected = reflection
         .then(|| described().build_v1().expect(sound).accept_compressed(CompressionEncoding::Gzip));
     // Many tools, including recent ones, support only the older v1alpha reflection API.
-    let reflected_as_before = reflection.then(|| {
+    let reflected_v1alpha = reflection.then(|| {
         described().build_v1alpha().expect(sound).accept_compressed(CompressionEncoding::Gzip)
     });
 
     let address = &admin.bootstrap.me().1.client_address;
     let advertised = address.rsplit_once(':').map_or("", |(host, _)| host).into();
     let mut routes = Routes::new(health).add_service(lock_server).add_service(admin_server);
-    if let Some((reflected, reflected_as_before)) = reflected.zip(reflected_as_before) {
-        routes = routes.add_service(reflected).add_service(reflected_as_before);
+    if let Some((reflected, reflected_v1alpha)) = reflected.zip(reflected_v1alpha) {
+        routes = routes.add_service(reflected).add_service(reflected_v1alpha);
     }
     let service = ServiceBuilder::new()
         .layer(Around(Json { advertised }))

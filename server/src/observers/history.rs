@@ -46,7 +46,7 @@ const LAG_MS: i64 = 2_000;
 /// What the history needs to know about an applied batch.
 #[derive(Debug)]
 pub struct AppliedBatch {
-    /// The leader's Unix time, or 0 if the leader runs an older release that does not record it.
+    /// The leader's Unix time, or 0 if the batch has none, as in a takeover or an old log.
     pub wall_ms: u64,
     pub now: ClusterTime,
     /// The last fencing token before and after the batch.
@@ -276,8 +276,7 @@ impl Past {
 
         match tokio::task::spawn_blocking(read).await {
             Ok(Some(Ok(mut found))) => {
-                // Older clients do not know `is_cut_short`, so report the incomplete search as a
-                // gap too.
+                // A caller that checks only the gaps must not take the result for complete.
                 if found.is_cut_short {
                     found.gaps = vec![(found.reaches_back_ms, self.clock.unix_ms())];
                 }

@@ -432,10 +432,10 @@ mod tests {
     }
 
     #[test]
-    fn older_releases_can_write_the_same_file() {
+    fn an_old_file_without_indexes_can_be_read_and_extended() {
         let dir = tempfile::tempdir().expect("a new directory");
         let path = dir.path().join(FILE);
-        // The SQL statements of an older release (commit 31d5096).
+        // The schema that commit 31d5096 wrote.
         let released = Connection::open(&path).expect("a new file");
         let schema = "PRAGMA journal_mode=WAL;
             CREATE TABLE part(number INTEGER PRIMARY KEY, bytes INTEGER NOT NULL, begins INTEGER NOT NULL);
@@ -445,21 +445,16 @@ mod tests {
                                by_whom TEXT, reason TEXT, PRIMARY KEY (name, to_ms, token)) WITHOUT ROWID;
             INSERT INTO part VALUES (1, 0, 0)";
         released.execute_batch(schema).expect("room");
-        let insert = |part: i64, at: i64| {
-            let row = format!(
-                "INSERT OR REPLACE INTO hold{part} VALUES ('a', ?1, ?1, ?1 - 5000, 0, 'team/' || ?1, 1, NULL, NULL)"
-            );
-            released.execute(&row, [at]).expect("the same columns");
-        };
-        insert(1, 10_000);
+        let row =
+            "INSERT INTO hold1 VALUES ('a', 10000, 10000, 5000, 0, 'team/10000', 1, NULL, NULL)";
+        released.execute(row, []).expect("room");
         assert_eq!(read_now(&path, &all(10)).expect("readable").holds, [hold("a", 10_000)]);
 
         let mut writer = HistoryWriter::open(&path, 1 << 20, 15_000).expect("the same file");
         writer.write(&update(&[hold("a", 20_000)], 20_000), 20_000).expect("room");
-        insert(2, 30_000);
         let holds =
             read_now(&path, &HoldFilter { since_ms: 10_000, ..all(10) }).expect("readable").holds;
-        assert_eq!(holds, [30_000, 20_000, 10_000].map(|at| hold("a", at)));
+        assert_eq!(holds, [20_000, 10_000].map(|at| hold("a", at)));
     }
 
     #[test]

@@ -5,10 +5,9 @@
 //! newest part. When that part is full, a new one is started, and when the total size exceeds the
 //! limit, the oldest one is dropped. Expiring old rows therefore needs no scan.
 //!
-//! Older releases must be able to write the same file after a downgrade, so the `hold` tables
-//! cannot get more columns. That is why a hold's flags are in a separate `flag` table. This release
-//! indexes each new part by the end time of its holds. Parts that an older release created have no
-//! such indexes, and are left unchanged until they are dropped.
+//! Each new part is indexed by the end time of its holds. Old data has parts without such indexes,
+//! which are left unchanged until they are dropped. A hold's flags are in a separate `flag` table,
+//! so that the `hold` tables of all parts have the same columns.
 
 use std::path::Path;
 use std::time::Duration;

@@ -221,9 +221,9 @@ fn search(
 
     let has_indexes = has_object(db, &HoldClass::Short.index(part.number))?;
     // Skipping a part that ended before the search range is safe only if the part's and the holds'
-    // timestamps are comparable. Older releases, whose parts have no indexes, took both from one
-    // clock. This release timestamps parts with the local clock and holds with the leader's, so its
-    // parts are never skipped. Their indexes keep the search cheap.
+    // timestamps are comparable. In old data, whose parts have no indexes, both come from one
+    // clock. An indexed part has timestamps from the local clock and its holds from the leader's,
+    // so it is never skipped. Its indexes keep the search cheap.
     if !has_indexes && part.ends_ms.is_some_and(|ends_ms| ends_ms < since_ms(found)) {
         return Ok(());
     }

@@ -43,8 +43,8 @@ enum Usage {
     Calls,
     /// A session stream. Such a connection is not retired during an outage. A `Draining` event on
     /// the stream asks the client to switch servers instead. A GOAWAY would forbid new calls on the
-    /// connection, but the SDKs already released keep sending their reads there for as long as the
-    /// stream stays open. All those reads would fail.
+    /// connection, and an SDK could then not read until it has reconnected and resumed its
+    /// sessions, which needs a quorum.
     Session,
 }
 

@@ -2,8 +2,7 @@
 //! all others one by one.
 //!
 //! After a leader change, each operation of a `Batch` is retried independently. Retries that are
-//! ready at the same moment are again forwarded together. A leader that runs an older release
-//! without `Batch` receives unary calls instead.
+//! ready at the same moment are again forwarded together.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -15,7 +14,7 @@ use raftlock_proto::v1::{self, BatchOperation, BatchRequest, BatchResult};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use crate::api::json;
 use crate::api::relay::{CallKind, RelayLink};
@@ -75,22 +74,16 @@ pub async fn forward<Q: Batchable>(
     request: Q,
     limit: Option<Duration>,
 ) -> Result<Q::Response, Status> {
-    if let Some(batch) = batch
-        && link.takes_batches()
-    {
-        let (result, receiver) = oneshot::channel();
-        let operation = request.clone().into_operation();
-        lock(&batch.pending).push(PendingOperation { link: link.clone(), kind, operation, result });
-        match tokio::time::timeout(limit.unwrap_or(OUTCOME_WAIT), receiver).await {
-            Ok(Ok(Some(outcome))) => {
-                return Q::response(outcome?).ok_or_else(status::outcome_unknown);
-            }
-            Ok(Ok(None)) => {}
-            Ok(Err(_)) | Err(_) => return Err(status::outcome_unknown()),
-        }
-    }
+    let Some(batch) = batch else { return link.call(kind, request, limit, Q::send).await };
 
-    link.call(kind, request, limit, Q::send).await
+    let (result, receiver) = oneshot::channel();
+    let operation = request.into_operation();
+    lock(&batch.pending).push(PendingOperation { link, kind, operation, result });
+
+    match tokio::time::timeout(limit.unwrap_or(OUTCOME_WAIT), receiver).await {
+        Ok(Ok(outcome)) => Q::response(outcome?).ok_or_else(status::outcome_unknown),
+        Ok(Err(_)) | Err(_) => Err(status::outcome_unknown()),
+    }
 }
 
 /// Forwards the operations of one `Batch` call.
@@ -101,9 +94,7 @@ pub struct BatchRelay {
     cancel: Mutex<CancellationToken>,
 }
 
-/// Delivers an operation's result, or `None` if the leader does not support `Batch` and therefore
-/// executed nothing.
-type ResultSender = oneshot::Sender<Option<Result<Outcome, Status>>>;
+type ResultSender = oneshot::Sender<Result<Outcome, Status>>;
 
 struct PendingOperation {
     link: Arc<RelayLink>,
@@ -151,37 +142,21 @@ impl ForwardedBatch {
         let call = async |leader, request| deliver_results(leader, request, &mut senders).await;
         let request = BatchRequest { operations };
         let sent = self.cancel.run_until_cancelled(self.link.call(kind, request, None, call));
-        let rest = match sent.await.unwrap_or_else(|| Err(status::outcome_unknown())) {
-            Ok(BatchSupport::Missing) => {
-                self.link.note_no_batches();
-                None
-            }
-            Ok(BatchSupport::Present) => Some(status::outcome_unknown()),
-            Err(status) => Some(status),
-        };
+        let error = sent.await.and_then(Result::err).unwrap_or_else(status::outcome_unknown);
 
+        // These operations got no result.
         for sender in senders.into_iter().flatten() {
-            let _ = sender.send(rest.clone().map(Err));
+            let _ = sender.send(Err(error.clone()));
         }
     }
-}
-
-enum BatchSupport {
-    Present,
-    Missing,
 }
 
 async fn deliver_results(
     leader: Channel,
     request: Request<BatchRequest>,
     senders: &mut [Option<ResultSender>],
-) -> Result<Response<BatchSupport>, Status> {
-    let mut responses = match RaftLockClient::new(leader).batch(request).await {
-        Err(status) if status.code() == Code::Unimplemented => {
-            return Ok(Response::new(BatchSupport::Missing));
-        }
-        responses => responses?.into_inner(),
-    };
+) -> Result<Response<()>, Status> {
+    let mut responses = RaftLockClient::new(leader).batch(request).await?.into_inner();
 
     let mut missing = senders.len();
     while let Some(response) = responses.message().await? {
@@ -197,10 +172,10 @@ async fn deliver_results(
         for result in response.results {
             let sender = senders.get_mut(result.index as usize).and_then(Option::take);
             let Some((sender, outcome)) = sender.zip(result.outcome) else { continue };
-            let _ = sender.send(Some(match outcome {
+            let _ = sender.send(match outcome {
                 Outcome::Error(error) => Err(json::of_batch_error(error)),
                 outcome => Ok(outcome),
-            }));
+            });
         }
 
         // Results can be large, so let the operations consume them before the next message
@@ -209,7 +184,7 @@ async fn deliver_results(
             tokio::task::yield_now().await;
         }
     }
-    Ok(Response::new(BatchSupport::Present))
+    Ok(Response::new(()))
 }
 
 /// Estimates the memory used by a result's metadata, the only part of a result that can be large. A

@@ -50,8 +50,7 @@ pub struct MemberSeen {
     pub cluster: ClusterId,
     /// The IDs of all members of the server's cluster, including its own.
     pub ids: BTreeSet<u64>,
-    /// Whether the server is serving requests. A server of an older release does not report this,
-    /// and is assumed to be serving.
+    /// Whether the server is serving requests, or is too old to say.
     pub serves: bool,
 }
 
@@ -169,6 +168,7 @@ impl Bootstrap {
 
         if let Some(cluster) = ClusterId::from_slice(&hello.cluster_id) {
             let ids = hello.members.iter().map(|member| member.id).chain([id]).collect();
+            // Bootstrapping beside a cluster that might be serving could give a lock two holders.
             let serves = hello.serves || hello.nonce == 0;
             seen.members.push(MemberSeen { name: server.name, cluster, ids, serves });
             return;

@@ -66,8 +66,7 @@ const PROBE_EVERY: Duration = Duration::from_secs(15);
 type Rank = (u64, Reverse<u64>);
 
 /// The store key for the cluster to which this server has yielded. The value has two lines, the
-/// seed and the name of the member there, or is empty if the server has not yielded. Older releases
-/// read this format after a downgrade.
+/// seed and the name of the member there, or is empty if the server has not yielded.
 const YIELDS_TO: &str = "gives_way_to";
 
 /// The result of probing one seed.
@@ -305,9 +304,9 @@ impl Bootstrap {
                     _ => None,
                 });
             } else if members > 1 && self.split_brain().is_some() {
-                // A cluster with several members needs no record of a split brain, but an older
-                // release could leave one behind. The result can be ignored, because a disk error
-                // stops the server anyway.
+                // A cluster with several members needs no record of a split brain, but old data
+                // can have one. The result can be ignored, because a disk error stops the server
+                // anyway.
                 let _ = self.forget_split_brain().await;
             }
 
@@ -355,10 +354,10 @@ impl Bootstrap {
             };
         };
 
-        // A seed that runs an older release sends no nonce, and does not report whether it serves.
-        // Assume that it serves if it belongs to another cluster, or is a clone with this server's
-        // id. Otherwise it is no competitor: it was removed from this server's cluster, or is
-        // waiting to join it.
+        // A seed that is too old to be a peer sends no nonce, and does not report whether it
+        // serves. Serving beside it could give a lock two holders. So assume that it serves if it
+        // belongs to another cluster, or is a clone with this server's id. Otherwise it is no
+        // competitor: it was removed from this server's cluster, or is waiting to join it.
         let says_nothing = hello.nonce == 0;
         let is_other = Some(cluster) != self.cluster() || me.id == self.me().0;
         let serves = hello.serves || (says_nothing && is_other && !hello.members.is_empty());
@@ -556,7 +555,7 @@ mod tests {
         let another =
             HelloReply { cluster_name: "d".into(), serves: true, ..hello(8, 80, Some(theirs)) };
         assert_eq!(read(another), ProbeResult::Nobody);
-        // A server of an older release sends no `nonce`, `serves` or `asks`, and lists members only
+        // A server that is too old sends no `nonce`, `serves` or `asks`, and lists members only
         // if its cluster is running.
         let older =
             |id, cluster| HelloReply { members: vec![member(id)], ..hello(id, 0, Some(cluster)) };

@@ -37,11 +37,6 @@ const ASK_EVERY: Duration = Duration::from_millis(250);
 /// The minimum time between two warnings that the server has not joined yet.
 const LOG_EVERY: Duration = Duration::from_secs(5);
 
-/// A leader of an older release does not say which cluster has admitted this server, so only the
-/// replicated membership can confirm the join. The server waits this long for it before asking
-/// again, since a large snapshot takes seconds to arrive.
-const ENTRIES_WAIT: Duration = Duration::from_secs(2);
-
 /// Key in the store. It exists once a committed membership has listed this server.
 const MEMBER: &str = "member";
 
@@ -78,21 +73,15 @@ pub async fn run(
         }
 
         let mut why = "this server's only seed is itself".to_owned();
-        let mut pause = ASK_EVERY;
         for address in links.resolve_all(&others).await {
             match ask(links, &request, address).await {
                 // Record the admission without waiting for a log entry, because the server may be
                 // removed before one arrives.
-                Ok(cluster) if cluster == bootstrap.cluster() => {
+                Ok(cluster) if Some(cluster) == bootstrap.cluster() => {
                     return store.put_value(MEMBER, vec![1].into()).await;
                 }
-                Ok(None) => {
-                    why = "waiting for the leader to replicate the membership".to_owned();
-                    pause = ENTRIES_WAIT;
-                    break;
-                }
                 // This server would never accept that cluster's log entries.
-                Ok(Some(_)) => {
+                Ok(_) => {
                     why = format!(
                         "a seed belongs to a different cluster with the same name, which this server \
                          can join only with an empty data directory. {CHECK_QUORUM_FIRST}"
@@ -114,18 +103,17 @@ pub async fn run(
         let mut applied = raft.machine().applied();
         let listed =
             async { while !raft.machine().lists(*id) && applied.changed().await.is_ok() {} };
-        let _ = tokio::time::timeout(pause, listed).await;
+        let _ = tokio::time::timeout(ASK_EVERY, listed).await;
     }
 }
 
 /// Asks the member at `address`, then the leader that it names. Returns the id of the cluster that
-/// admitted this server, or `None` if the leader's release does not report it. An error explains
-/// why the server was not admitted.
+/// admitted this server. An error explains why the server was not admitted.
 async fn ask(
     links: &PeerLinks,
     request: &JoinRequest,
     mut address: String,
-) -> Result<Option<ClusterId>, String> {
+) -> Result<ClusterId, String> {
     for _ in 0..HOPS_MAX {
         let dialed = tokio::time::timeout(DIAL_WAIT, links.peer(Lane::Control, &address)).await;
         dialed
@@ -138,7 +126,8 @@ async fn ask(
         });
         match call.await.map_err(|error| error.to_string())? {
             JoinReply { joined: true, cluster_id, .. } => {
-                return Ok(ClusterId::from_slice(&cluster_id));
+                return ClusterId::from_slice(&cluster_id)
+                    .ok_or_else(|| format!("{address} did not identify its cluster"));
             }
             JoinReply { leader: Some(peer::Member { node: Some(leader), .. }), .. } => {
                 address = leader.peer_address;

@@ -78,8 +78,7 @@ impl DiskHealth {
     }
 }
 
-/// What a follower reports about itself. Older releases report only whether the disk is low, so
-/// they never rank as `LastResort`.
+/// What a follower reports about itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RankReport {
     pub rank: LeaderRank,
@@ -195,8 +194,7 @@ impl Ranks {
             disk_low: self.disk_is_low(),
             corrupt,
             stalled,
-            // Older releases know no worse rank for a server that has enough disk space.
-            last_resort: self.last_resort || corrupt || stalled,
+            last_resort: self.last_resort,
             stopping,
             cannot_lead: stopping || self.lacks_quorum.load(Ordering::Relaxed),
             cannot_forward: self.cannot_forward(),
@@ -262,21 +260,22 @@ mod tests {
                 cannot_forward: false,
                 is_stopping: false
             }),
-            "an old peer"
+            "nothing is wrong"
         );
         tokio::time::advance(PEER_REPORT_VALID).await;
         assert_eq!((leader.peer(2), leader.of_peer(2)), (None, LeaderRank::LowDisk));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn older_releases_see_a_corrupt_or_stalled_server_as_a_last_resort() {
+    async fn a_stalled_or_corrupt_server_reports_its_rank() {
         let ranks = Ranks::default();
+        let reported = || LeaderRank::of(&ranks.report());
         ranks.note_replication(true);
-        assert_eq!((ranks.own(), ranks.report().last_resort), (LeaderRank::Stalled, true));
+        assert_eq!((ranks.own(), reported()), (LeaderRank::Stalled, LeaderRank::Stalled));
         tokio::time::advance(STALLED_FOR).await;
         assert_eq!(ranks.own(), LeaderRank::Normal);
         ranks.disk().corruption = Some(String::new());
-        assert_eq!((ranks.own(), ranks.report().last_resort), (LeaderRank::Corrupt, true));
+        assert_eq!((ranks.own(), reported()), (LeaderRank::Corrupt, LeaderRank::Corrupt));
     }
 
     #[tokio::test(start_paused = true)]
