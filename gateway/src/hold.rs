@@ -22,10 +22,9 @@ const TEXT_VALUE: &str = REDIS_VALUE_KEY;
 const BINARY_VALUE: &str = "redis-value-base64";
 /// The TTL in milliseconds that `--ttl-if-missing` gave the lock.
 const DEFAULT_TTL: &str = "redis-default-ttl";
-/// Before state machine version 3, the gateway extends a lease by resending its `Lock` call. If the
-/// lease has just expired, that call acquires the lock again, and no client knows about the new
-/// grant. To detect this, the call stores the fencing token that it means to renew under this key.
-/// A holder with a different token is such an accidental grant.
+/// Only in old data: the fencing token that a resent `Lock` call was meant to renew. If the lease
+/// had just expired, that call acquired the lock again. A holder with a different token is such an
+/// accidental grant, which no client knows about.
 const RENEWED_TOKEN: &str = "redis-token";
 
 /// The size of each number in a [`Stamp`]. A client ID has room for 24 characters of base64.
@@ -78,7 +77,8 @@ pub struct IssuedVersion {
 }
 
 impl IssuedVersion {
-    /// Returns `None` before state machine version 3, which has no lease versions.
+    /// Returns `None` for version 0, which a hold from before state machine version 3 has until its
+    /// next renewal.
     pub fn new(number: u64, issued_by: Instant, is_initial: bool) -> Option<IssuedVersion> {
         (number != 0).then_some(IssuedVersion { number, issued_by, is_initial })
     }
@@ -114,7 +114,7 @@ impl Claim {
         Claim { client_id, metadata: std::iter::once(value).chain(default_ttl).collect() }
     }
 
-    /// The claim of an older gateway ends in random characters, which give an arbitrary stamp.
+    /// In old data, a client ID ends in random characters, which give an arbitrary stamp.
     pub fn stamp(&self) -> Option<Stamp> {
         let bytes = BASE64_URL_SAFE.decode(self.client_id.rsplit('#').next()?).ok()?;
         let (&[gateway, connection, sequence], []) = bytes.as_chunks::<STAMP_BYTES>() else {
@@ -129,13 +129,6 @@ impl Claim {
             connection: number(connection),
             sequence: number(sequence),
         })
-    }
-
-    /// The same claim, for a `Lock` call that is only meant to renew the hold with this token.
-    pub fn renewing(&self, token: u64) -> Claim {
-        let mut claim = self.clone();
-        claim.metadata.insert(RENEWED_TOKEN.to_owned(), token.to_string());
-        claim
     }
 }
 
@@ -243,8 +236,7 @@ mod tests {
         let value = vec![0xff; VALUE_BYTES_MAX];
         let stamp =
             Stamp { gateway: (1 << STAMP_BITS) - 1, connection: 0x0102_0304_0506, sequence: 7 };
-        let claim = Claim::new("a/b#c", stamp, &value, Some(raftlock_proto::limits::TTL_MAX))
-            .renewing(u64::MAX);
+        let claim = Claim::new("a/b#c", stamp, &value, Some(raftlock_proto::limits::TTL_MAX));
         let bytes: usize = claim.metadata.iter().map(|(key, value)| key.len() + value.len()).sum();
         assert!(bytes <= raftlock_proto::limits::METADATA_BYTES_MAX, "{bytes}");
         let hold = read(claim.clone(), u64::MAX);
@@ -254,7 +246,9 @@ mod tests {
 
     #[test]
     fn a_lock_reacquired_by_a_late_renewal_does_not_show_the_clients_value() {
-        let hold = read(Claim::new("a", Stamp::default(), b"v", None).renewing(7), 8);
+        let mut claim = Claim::new("a", Stamp::default(), b"v", None);
+        claim.metadata.insert(RENEWED_TOKEN.to_owned(), "7".to_owned());
+        let hold = read(claim, 8);
         assert!(hold.claim.is_none() && hold.value.starts_with(b"raftlock:billing/a#"), "{hold:?}");
     }
 }

@@ -2,8 +2,7 @@
 //! no read.
 //!
 //! The cache also stores when each lock was requested, and its last known *lease version*. Those
-//! prove a hold's age when the leader cannot, because it runs an older release or has
-//! just restarted.
+//! prove a hold's age when the leader cannot, because it has just restarted.
 //!
 //! Stale entries are harmless, because the cluster still checks the fencing token and the version.
 

@@ -2,11 +2,10 @@
 //! gateway and the leader much less CPU time.
 //!
 //! A call is never delayed to fill a batch, and only calls with the same credentials share one. A
-//! lone call is sent unbatched, as are all calls to a server that does not implement `Batch`. Once
-//! a batch is sent, its calls are executed even if their callers have given up.
+//! lone call is sent unbatched. Once a batch is sent, its calls are executed even if their callers
+//! have given up.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -35,12 +34,6 @@ type Batched = Option<Result<Response<Outcome>, Status>>;
 
 type Waiting = (Operation, oneshot::Sender<Batched>);
 
-enum BatchFailure {
-    /// The server has no `Batch`, so it executed nothing.
-    Unsupported,
-    Failed(Status),
-}
-
 /// Makes the calls of one connection.
 pub struct Batcher {
     channel: ServerChannel,
@@ -49,7 +42,6 @@ pub struct Batcher {
     /// The calls collected for the next batch, grouped by their `authorization` header. Each caller
     /// waits for its result, so it has at most one call here.
     waiting: Mutex<HashMap<Option<AsciiMetadataValue>, Vec<Waiting>>>,
-    is_unsupported: AtomicBool,
 }
 
 macro_rules! batched_calls {
@@ -74,12 +66,7 @@ macro_rules! batched_calls {
 
 impl Batcher {
     pub fn new(channel: ServerChannel, limit: Duration) -> Batcher {
-        Batcher {
-            channel,
-            limit,
-            waiting: Mutex::default(),
-            is_unsupported: AtomicBool::new(false),
-        }
+        Batcher { channel, limit, waiting: Mutex::default() }
     }
 
     /// A client for the calls that are never batched.
@@ -94,10 +81,6 @@ impl Batcher {
     }
 
     async fn join(self: &Arc<Self>, operation: Operation, headers: &MetadataMap) -> Batched {
-        if self.is_unsupported.load(Ordering::Relaxed) {
-            return None;
-        }
-
         let (caller, result) = oneshot::channel();
         let is_first = {
             let mut waiting = self.waiting();
@@ -129,28 +112,23 @@ impl Batcher {
         let _ = timeout(self.limit, join_all(batches)).await;
     }
 
-    async fn send(&self, calls: Vec<Waiting>, headers: &MetadataMap) {
+    async fn send(&self, mut calls: Vec<Waiting>, headers: &MetadataMap) {
+        if calls.len() == 1 {
+            let (_, caller) = calls.remove(0);
+            let _ = caller.send(None);
+            return;
+        }
+
         let operation =
             |(operation, caller)| (BatchOperation { operation: Some(operation) }, Some(caller));
         let (operations, mut callers): (Vec<_>, Vec<_>) = calls.into_iter().map(operation).unzip();
 
-        let mut failure = None;
-        if operations.len() > 1 {
-            let request = Request::from_parts(
-                headers.clone(),
-                Extensions::new(),
-                BatchRequest { operations },
-            );
-            match self.call(request, &mut callers).await {
-                Ok(()) => return,
-                Err(BatchFailure::Unsupported) => {}
-                Err(BatchFailure::Failed(status)) => failure = Some(status),
+        let request =
+            Request::from_parts(headers.clone(), Extensions::new(), BatchRequest { operations });
+        if let Err(status) = self.call(request, &mut callers).await {
+            for caller in callers.into_iter().flatten() {
+                let _ = caller.send(Some(Err(status.clone())));
             }
-        }
-
-        // Without a failure, the batch was not executed, and each caller makes its own call.
-        for caller in callers.into_iter().flatten() {
-            let _ = caller.send(failure.clone().map(Err));
         }
     }
 
@@ -159,17 +137,10 @@ impl Batcher {
         &self,
         request: Request<BatchRequest>,
         callers: &mut [Option<oneshot::Sender<Batched>>],
-    ) -> Result<(), BatchFailure> {
-        let (headers, mut responses, _) = match self.grpc().batch(request).await {
-            Ok(response) => response.into_parts(),
-            Err(status) if status.code() == Code::Unimplemented => {
-                self.is_unsupported.store(true, Ordering::Relaxed);
-                return Err(BatchFailure::Unsupported);
-            }
-            Err(status) => return Err(BatchFailure::Failed(status)),
-        };
+    ) -> Result<(), Status> {
+        let (headers, mut responses, _) = self.grpc().batch(request).await?.into_parts();
 
-        while let Some(response) = responses.message().await.map_err(BatchFailure::Failed)? {
+        while let Some(response) = responses.message().await? {
             for result in response.results {
                 let caller = callers.get_mut(result.index as usize).and_then(Option::take);
                 if let Some((caller, outcome)) = caller.zip(result.outcome) {

@@ -42,7 +42,7 @@ pub struct Lease {
     confirmed: Option<Instant>,
     /// Whether this command has already renewed the lease because the previous response was slow.
     is_reconfirmed: bool,
-    /// The lease version in the last response. `None` before state machine version 3.
+    /// The lease version in the last response. `None` if it had none.
     pub version: Option<IssuedVersion>,
     /// Whether that response showed a lease that is clearly longer than `ttl`.
     is_longer: bool,
@@ -240,34 +240,20 @@ impl Caller {
             }
             return Ok(Updated::Gone);
         }
-        if renewed.remaining_ms < milliseconds(ttl)
-            && self.resend_lock(lease).await? == Updated::Gone
-        {
-            return Ok(Updated::Gone);
+        // A leader that still serves old data under state machine version 1 or 2 reports success,
+        // but ignores `at_least_ms`. The client must not believe in the longer lease.
+        if renewed.remaining_ms < milliseconds(ttl) {
+            return Err(Rejection::Refused(format!(
+                "{name:?} was not extended to {} ms: the cluster granted only {} ms; check that `rules` in `raftlock status` is at least 3",
+                milliseconds(ttl),
+                renewed.remaining_ms
+            )));
         }
 
         lease.confirmed = Some(sent);
         lease.version = IssuedVersion::new(renewed.lease_version, Instant::now(), false);
         lease.is_longer = renewed.remaining_ms > milliseconds(ttl + CLOCK_LAG);
         Ok(Updated::Done)
-    }
-
-    /// Extends the lease by sending the `Lock` again. This is the fallback for state machine
-    /// versions 1 and 2, whose `Renew` ignores `at_least_ms`. A resent `Lock` never shortens a
-    /// lease. But if the hold has just ended, it starts a new hold, which must be released.
-    async fn resend_lock(&self, lease: &Lease) -> Result<Updated, Rejection> {
-        let Lease { ref name, ref claim, token, ttl, .. } = *lease;
-        let resent = self
-            .call(lock_request(name, &claim.renewing(token), ttl), Batcher::lock)
-            .await
-            .response?;
-        if resent.success && resent.fencing_token == token {
-            return Ok(Updated::Done);
-        }
-        if resent.success {
-            self.unlock(name, claim, resent.fencing_token).await.response?;
-        }
-        Ok(Updated::Gone)
     }
 
     /// Fails if the hold with this fencing token still exists. `Unlock` and `Renew` give the same

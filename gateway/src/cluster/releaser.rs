@@ -4,7 +4,7 @@
 //!
 //! This gateway may have been partitioned for a long time, while the client adopted the hold
 //! through another. So the `Unlock` is resent only if a read shows that the lease has not been
-//! renewed since the command failed. An older leader cannot show that.
+//! renewed since the command failed.
 
 use raftlock_proto::limits::TTL_MAX;
 use tokio::time::{Instant, sleep};

@@ -225,7 +225,7 @@ impl Transaction<'_> {
         self.grants.note_shortening(&lease.name, Instant::now() + lease.ttl);
         let updated = self.caller.renew(lease, version).await?;
 
-        // An older leader reports the version only in the response to a renewal.
+        // A hold from before state machine version 3 gets its first version from this renewal.
         if updated == Updated::Done
             && lease.needs_shortening()
             && let Some(current) = self.version_if_older(lease, lease.version, known)

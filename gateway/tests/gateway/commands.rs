@@ -1,8 +1,11 @@
 //! Keys as locks: what each command does, and what is rejected.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use raftlock_server::clock::DT_MAX;
+use raftlock_server::node::Environment;
 use raftlock_testing::Cluster;
 use raftlock_testing::wait::eventually;
 use tokio::io::AsyncWriteExt;
@@ -75,46 +78,64 @@ async fn commands_that_are_not_lock_operations_are_rejected_without_effect() {
 }
 
 #[tokio::test]
-async fn pttl_never_overstates_a_lease_and_shortening_requires_state_machine_version_3() {
-    for rules in 1..=3 {
-        let cluster = Cluster::start_on(
-            1,
-            |_| {},
-            move |_, environment| raftlock_server::node::Environment {
-                rules: rules..=rules,
-                ..environment
-            },
-        )
-        .await;
-        let mut redis = Redis::connect(&start(settings(&cluster)).await).await;
-        assert_eq!(redis.ask("SET k v NX EX 100").await, "OK");
-        assert_eq!(cluster.status(0).rules, rules);
-        let token = redis.number("FENCINGTOKEN k v").await;
-        assert_eq!(redis.eval(RENEW, "1 k v 600000").await, "1");
-        let after_pttl = "redis.call('pttl', KEYS[1]) return redis.call('pexpire', KEYS[1], 1000)";
-        assert_eq!(redis.eval(after_pttl, "1 k").await, "1");
-        // The servers' clock lags real time by up to `DT_MAX`, so they can overstate the remaining
-        // lease by that much. `PTTL` must subtract it.
-        let client = cluster.connect().await;
-        for _ in 0..20 {
-            let on_server = client.get("k").await.expect("a response").holders[0].remaining;
-            let at_most = on_server.min(Duration::from_secs(600)) - DT_MAX;
-            let remaining = Duration::from_millis(redis.number("PTTL k").await.cast_unsigned());
-            assert!(
-                (Duration::from_secs(500)..=at_most).contains(&remaining),
-                "version {rules}: {remaining:?} of {on_server:?}"
-            );
-        }
-        assert_eq!(redis.eval(RENEW, "1 k v 200000").await, "1");
-        let remaining = client.get("k").await.expect("a response").holders[0].remaining;
-        assert_eq!(
-            remaining <= Duration::from_secs(200),
-            rules >= 3,
-            "version {rules}: {remaining:?}"
+async fn pttl_never_overstates_a_lease() {
+    let (cluster, _, mut redis) = simple().await;
+    assert_eq!(redis.ask("SET k v NX EX 100").await, "OK");
+    let token = redis.number("FENCINGTOKEN k v").await;
+    assert_eq!(redis.eval(RENEW, "1 k v 600000").await, "1");
+    let after_pttl = "redis.call('pttl', KEYS[1]) return redis.call('pexpire', KEYS[1], 1000)";
+    assert_eq!(redis.eval(after_pttl, "1 k").await, "1");
+    // The servers' clock lags real time by up to `DT_MAX`, so they can overstate the remaining
+    // lease by that much. `PTTL` must subtract it.
+    let client = cluster.connect().await;
+    for _ in 0..20 {
+        let on_server = client.get("k").await.expect("a response").holders[0].remaining;
+        let at_most = on_server.min(Duration::from_secs(600)) - DT_MAX;
+        let remaining = Duration::from_millis(redis.number("PTTL k").await.cast_unsigned());
+        assert!(
+            (Duration::from_secs(500)..=at_most).contains(&remaining),
+            "{remaining:?} of {on_server:?}"
         );
-        assert_eq!(redis.number("FENCINGTOKEN k v").await, token, "version {rules}");
+    }
+    assert_eq!(redis.eval(RENEW, "1 k v 200000").await, "1");
+    let remaining = client.get("k").await.expect("a response").holders[0].remaining;
+    assert!(remaining <= Duration::from_secs(200), "{remaining:?}");
+    assert_eq!(redis.number("FENCINGTOKEN k v").await, token);
+    assert_eq!(redis.eval(RELEASE, "1 k v").await, "1");
+    assert_eq!(redis.eval(RENEW, "1 k v 600000").await, "0");
+}
+
+/// The server is limited to an old state machine version at first, like a 0.1.9 server with
+/// old data.
+#[tokio::test]
+async fn an_extension_that_the_cluster_ignores_is_refused_until_the_version_is_upgraded() {
+    for version in [1, 2] {
+        let is_upgraded = Arc::new(AtomicBool::new(false));
+        let flag = is_upgraded.clone();
+        let environment = move |_, environment| match flag.load(Ordering::Relaxed) {
+            true => environment,
+            false => Environment { rules: version..=version, ..environment },
+        };
+        let mut cluster = Cluster::start_on(1, |_| {}, environment).await;
+        let mut redis = Redis::connect(&start(settings(&cluster)).await).await;
+        assert_eq!(redis.ask("SET k v NX EX 300").await, "OK");
+        assert_starts(&redis.eval(RENEW, "1 k v 3600000").await, "-REFUSED \"k\" was not extended");
+        assert!((1..=300_000).contains(&redis.number("PTTL k").await));
+
+        cluster.stop(0).await;
+        is_upgraded.store(true, Ordering::Relaxed);
+        cluster.restart(0).await;
+        cluster.ready().await;
+
+        // The hold has no lease version yet.
+        let mut redis = Redis::connect(&start(settings(&cluster)).await).await;
+        assert!(redis.number("PTTL k").await > 100_000);
+        let shorten = async || (redis.eval(RENEW, "1 k v 100000").await == "1").then_some(());
+        eventually("the TTL is shortened", shorten).await;
+        assert!((1..=100_000).contains(&redis.number("PTTL k").await));
+        assert_eq!(redis.eval(RENEW, "1 k v 3600000").await, "1");
+        assert!(redis.number("PTTL k").await > 3_000_000);
         assert_eq!(redis.eval(RELEASE, "1 k v").await, "1");
-        assert_eq!(redis.eval(RENEW, "1 k v 600000").await, "0");
     }
 }
 

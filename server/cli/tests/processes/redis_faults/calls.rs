@@ -461,31 +461,25 @@ async fn the_lock_of_a_client_that_hung_up_is_kept_because_its_retry_could_be_us
 
 #[cfg(unix)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn concurrent_acquires_survive_a_lost_batch_response_and_a_server_without_batches() {
-    for has_batches in [true, false] {
-        let mut rig = Rig::start().await;
-        let mut clients = join_all((0..8).map(|_| connect(&rig.gateways[0]))).await;
-        assert_eq!(rig.ann(&["GET", "job"]).await, Reply::Nil);
-        let mut trap = rig.interceptor.trap("Batch");
-        // Freeze the gateway, so that it finds all commands waiting and sends them in one batch.
-        rig.gateways[0].process().signal(libc::SIGSTOP);
-        for client in &mut clients {
-            client.send(SET_NX).await.expect("the gateway is up");
-        }
-        rig.gateways[0].process().signal(libc::SIGCONT);
-        let mut caught = trap.next().await;
-        drop(trap);
-        if has_batches {
-            caught.execute().await;
-            caught.fail();
-        } else {
-            caught.reject_as_unimplemented();
-        }
-        let replies = join_all(clients.iter_mut().map(receive)).await;
-        let count = |wanted: Reply| replies.iter().filter(|reply| **reply == wanted).count();
-        assert_eq!((count(Reply::Okay), count(Reply::Nil)), (1, 7), "{replies:?}");
-        rig.assert_held().await;
+async fn concurrent_acquires_survive_a_lost_batch_response() {
+    let mut rig = Rig::start().await;
+    let mut clients = join_all((0..8).map(|_| connect(&rig.gateways[0]))).await;
+    assert_eq!(rig.ann(&["GET", "job"]).await, Reply::Nil);
+    let mut trap = rig.interceptor.trap("Batch");
+    // Freeze the gateway, so that it finds all commands waiting and sends them in one batch.
+    rig.gateways[0].process().signal(libc::SIGSTOP);
+    for client in &mut clients {
+        client.send(SET_NX).await.expect("the gateway is up");
     }
+    rig.gateways[0].process().signal(libc::SIGCONT);
+    let mut caught = trap.next().await;
+    drop(trap);
+    caught.execute().await;
+    caught.fail();
+    let replies = join_all(clients.iter_mut().map(receive)).await;
+    let count = |wanted: Reply| replies.iter().filter(|reply| **reply == wanted).count();
+    assert_eq!((count(Reply::Okay), count(Reply::Nil)), (1, 7), "{replies:?}");
+    rig.assert_held().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -117,11 +117,6 @@ impl CaughtCall {
         }
     }
 
-    /// Responds like a server that does not have the method.
-    pub fn reject_as_unimplemented(&mut self) {
-        self.reject(Status::unimplemented(""));
-    }
-
     /// Responds like an overloaded leader.
     pub fn reject_as_busy(&mut self) {
         let details = ErrorDetails::with_error_info(reason::QUEUE_BUSY, "raftlock", []);
