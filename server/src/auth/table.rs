@@ -81,15 +81,10 @@ pub struct PrincipalTable {
 }
 
 impl PrincipalTable {
-    /// Whether the table sets a quota. Releases that predate quotas reject such a file, because
-    /// they do not know these keys.
-    pub fn has_newer_keys(&self) -> bool {
-        self.locks.is_some() || self.memory.is_some() || self.streams.is_some()
-    }
-
     /// Whether the table sets a quota or a rate limit.
     pub fn has_limits(&self) -> bool {
-        self.has_newer_keys() || self.rate.is_some()
+        let has_quota = self.locks.is_some() || self.memory.is_some() || self.streams.is_some();
+        has_quota || self.rate.is_some()
     }
 }
 

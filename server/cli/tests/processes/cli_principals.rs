@@ -78,7 +78,7 @@ fn check_validates_acl_and_config_files_without_a_server() {
         "auth.toml",
         "[billing]\nlock = [\"payment:*\"]\nlocks = 10_000\nmemory = \"64MiB\"\n",
     );
-    check(&[&acl]).exits(0).complains(&["older servers reject"]);
+    check(&[&acl]).exits(0);
     check(&[&acl, "--may", "billing", "lock", "payment:1"]).exits(0);
     check(&[&acl, "--may", "billing", "lock", "invoice"])
         .exits(77)

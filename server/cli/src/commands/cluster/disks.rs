@@ -17,26 +17,13 @@ pub fn problem(member: &MemberStatus) -> Option<&'static str> {
     }
 }
 
-/// Returns `view` with each member's own report of its disk. A leader of an older release does not
-/// pass those reports on.
-pub fn with_own_reports(view: &StatusResponse, statuses: &[ServerStatus]) -> StatusResponse {
-    let mut view = view.clone();
-    for own in statuses.iter().filter_map(own_member) {
-        if let Some(member) = view.members.iter_mut().find(|member| member.id == own.id) {
-            member.disk_problem.clone_from(&own.disk_problem);
-        }
-    }
-    view
-}
-
 /// The server's own entry in its list of members.
 pub fn own_member((_, response): &ServerStatus) -> Option<&MemberStatus> {
     let status = response.as_ref().ok()?;
     status.members.iter().find(|member| Some(member.id) == status.node.as_ref().map(|node| node.id))
 }
 
-/// Which file a member has lost, in its own words. `None` if it is not among the endpoints, or runs
-/// an older release.
+/// Which file a member has lost, in its own words. `None` if it is not among the endpoints.
 fn deletion<'a>(member: &MemberStatus, statuses: &'a [ServerStatus]) -> Option<&'a str> {
     let is_own = |own: &MemberStatus| own.id == member.id && own.disk_problem == "deleted";
     let (_, status) = statuses.iter().find(|server| own_member(server).is_some_and(is_own))?;

@@ -5,7 +5,6 @@ use std::time::Duration;
 use clap::ValueEnum;
 use raftlock_proto::v1::SetLogLevelRequest;
 use raftlock_proto::v1::admin_client::AdminClient;
-use tonic::{Code, Status};
 
 use crate::args::target::Target;
 use crate::args::values;
@@ -69,9 +68,7 @@ pub async fn execute(Args { level, duration }: Args, target: &Target) -> Result<
     };
     let request = SetLogLevelRequest { level, duration_ms: duration.as_millis() as i64 };
 
-    let call = async |channel| {
-        AdminClient::new(channel).set_log_level(request.clone()).await.map_err(explain)
-    };
+    let call = async |channel| AdminClient::new(channel).set_log_level(request.clone()).await;
     let responses = calls::each(target, call).await;
     if responses.iter().all(|(_, response)| response.is_err()) {
         return calls::successful_responses(responses).map(drop);
@@ -93,13 +90,4 @@ pub async fn execute(Args { level, duration }: Args, target: &Target) -> Result<
         }
     }
     Ok(())
-}
-
-fn explain(status: Status) -> Status {
-    match status.code() {
-        Code::Unimplemented => Status::failed_precondition(
-            "this server is too old: upgrade it, or restart it with RAFTLOCK_LOG set",
-        ),
-        _ => status,
-    }
 }

@@ -134,10 +134,7 @@ impl DashboardApi<'_> {
 
         match locks {
             Ok(page) => {
-                // A server of an older release ignores `waited_for` and returns all locks, so
-                // filter here too.
-                let waited_for = page.locks.iter().filter(|lock| lock.queue_length > 0);
-                view["locks"] = waited_for.map(row).collect();
+                view["locks"] = page.locks.iter().map(row).collect();
                 view["more"] = json!(!page.next_page_token.is_empty());
             }
             Err(failure) => {

@@ -449,11 +449,10 @@ function drawHolder(holder, lock) {
   const says = holder.done ? `done mark expires in ${brief(left)}` : holder.revoked_by ? `lease expires within ${brief(left)}` : `lease expires in ${brief(left)} unless renewed`;
   return el("div.holder" + (holder.revoked_by ? ".ending" : ""), {},
     el("div", {}, el("strong", {}, name(holder.owner)), el("span.soft", {}, since)),
-    // An older server does not tell how long the lease is.
-    holder.ttl_ms > 0 && bar(left / holder.ttl_ms), el("div", {}, el("span.soft", {}, says),
+    bar(left / holder.ttl_ms), el("div", {}, el("span.soft", {}, says),
       state.view?.read_only === false && !isFreed(lock) && el("button.danger", { onclick: () => ask(holder, holder.revoked_reason) }, holder.done ? "Clear mark…" : holder.revoked_by ? "Revoke now…" : "Revoke…")),
     // A revoked lease runs out even if its holder lives.
-    holder.ttl_ms > 0 && !holder.done && !holder.revoked_by && drawRenewal(holder),
+    !holder.done && !holder.revoked_by && drawRenewal(holder),
     holder.revoked_by && el("p.note", {}, `Revoked by ${holder.revoked_by}`, holder.revoked_reason && `: ${holder.revoked_reason}`),
     lock.holders.length > 3 ? el("p.soft", {}, name(facts.slice(1).map(([key, value]) => key === "Mode" ? value : `${key}=${value}`).join(", "))) :
       el("dl.facts", {}, facts.map(([key, value]) => [el("dt", {}, key), el("dd", {}, linked(String(value)))])));

@@ -236,7 +236,7 @@ async fn longest_queues(
         let page = request_page(&request, target).await?;
         let unread_queue_max = longest_queue_after(&page);
 
-        locks.extend(page.locks.into_iter().filter(|lock| lock.queue_length > 0));
+        locks.extend(page.locks);
         request.page_token = page.next_page_token;
         if locks.len() < limit && !request.page_token.is_empty() {
             continue;
@@ -255,20 +255,12 @@ async fn longest_queues(
 fn longest_queue_after(page: &ListLocksResponse) -> u32 {
     let Some(last) = page.locks.last() else { return u32::MAX };
 
-    // A server of an older release ignores `waited_for`, and returns all locks in name order. A
-    // lock without waiters reveals such a server, and so does a page token that is a lock name.
-    let has_lock_without_waiters = page.locks.iter().any(|lock| lock.queue_length == 0);
-    if has_lock_without_waiters || page.next_page_token == last.resource_id {
-        return u32::MAX;
-    }
-
     // This is the top of the last lock's range: 7 for 4 to 7 waiters.
     u32::MAX >> last.queue_length.leading_zeros()
 }
 
 /// Requests one page, and applies the `holder` filter again, because the page can contain locks
-/// that do not match. A server of an older release ignores the filter. A current server returns
-/// every lock with over 64 holders, to avoid checking them all.
+/// that do not match: a server returns every lock with over 64 holders, to avoid checking them all.
 pub async fn page(
     request: &ListLocksRequest,
     target: &Target,
@@ -338,20 +330,10 @@ fn row(lock: &LockSummary) -> [String; 7] {
 mod tests {
     use super::*;
 
-    fn page_of(queues: [u32; 2], next_page_token: &str) -> ListLocksResponse {
-        let lock = |(name, queue_length): (&str, u32)| LockSummary {
-            resource_id: name.to_owned(),
-            queue_length,
-            ..LockSummary::default()
-        };
-        let locks = ["a", "b"].into_iter().zip(queues).map(lock).collect();
-        ListLocksResponse { locks, next_page_token: next_page_token.to_owned() }
-    }
-
     #[test]
-    fn a_page_in_name_order_does_not_bound_the_later_queues() {
-        assert_eq!(longest_queue_after(&page_of([9, 5], "3/b")), 7, "in queue order");
-        assert_eq!(longest_queue_after(&page_of([0, 5], "b")), u32::MAX);
-        assert_eq!(longest_queue_after(&page_of([9, 5], "b")), u32::MAX, "all locks have waiters");
+    fn the_range_of_the_last_queue_bounds_the_later_queues() {
+        let lock = |queue_length| LockSummary { queue_length, ..LockSummary::default() };
+        let page = ListLocksResponse { locks: [9, 5].map(lock).into(), ..Default::default() };
+        assert_eq!(longest_queue_after(&page), 7);
     }
 }

@@ -33,8 +33,7 @@ Examples:
 pub struct Args {
     #[command(flatten)]
     lease: LeaseArgs,
-    /// Extend the lease to at least --ttl, but never shorten it. Requires state machine version 3
-    /// or later (`rules` in `raftlock status`).
+    /// Extend the lease to at least --ttl, but never shorten it.
     #[arg(long)]
     extend_only: bool,
     /// Renew the lock only if it is held under this fencing token. Without this flag, or with 0,
@@ -66,10 +65,10 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let name = &resource;
     let message = &response.message;
     let left = print::brief_ms(response.remaining_ms);
+    // A leader that has not upgraded its old data reports success, but ignores `at_least_ms`.
     if response.success && args.extend_only && response.remaining_ms < ttl_ms {
         return Err(Failure::Other(format!(
-            "{name} was renewed for only {left}: --extend-only requires state machine version 3 (`rules` in \
-             `raftlock status`); until the cluster is upgraded, use --ttl without it"
+            "{name} was renewed for only {left}; check that `rules` in `raftlock status` is at least 3"
         )));
     }
 

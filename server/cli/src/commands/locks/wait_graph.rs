@@ -240,8 +240,7 @@ impl std::fmt::Display for WaitLink<'_> {
     }
 }
 
-/// Returns a lock with all its holders and waiters. A list response has only the first few, or none
-/// if the server runs an older release.
+/// Returns a lock with all its holders and waiters. A list response has only the first few.
 async fn in_full(lock: LockSummary, target: &Target) -> Result<GetLockResponse, Failure> {
     let LockSummary { resource_id, holders, waiters, holder_count, queue_length, .. } = lock;
     match holders.len() < holder_count as usize || waiters.len() < queue_length as usize {

@@ -173,7 +173,8 @@ async fn write(
 }
 
 fn saved(lock: LockSummary, time_ms: i64) -> Result<SavedMark, Failure> {
-    let too_old = "a live backup needs servers of version 0.1.4 or later; upgrade them, or stop one and use --stopped DIR";
+    // Skipping the mark would leave the backup incomplete without a word.
+    let too_old = "the leader is too old for a live backup; upgrade the servers, or stop one and use --stopped DIR";
     let DoneMark { metadata, period_ms, min_gap_ms, started_ms } =
         lock.mark.ok_or_else(|| Failure::Other(too_old.into()))?;
     Ok(SavedMark {

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{BufReader, Seek};
 use std::path::PathBuf;
 
-use lock_table::{Limits, Settings};
+use lock_table::{Limits, RULES_SERVED, Settings};
 use raftlock_proto::v1::change_members_request::Change;
 use raftlock_proto::v1::{SetLimit, StatusResponse};
 
@@ -18,9 +18,6 @@ use crate::commands::locks::list_stopped::TOKENS_LATER;
 use crate::output::durations::{brief_ms, unix_ms};
 use crate::output::failure::Failure;
 use crate::output::print;
-
-/// Earlier state machine versions would silently drop the marks' schedules.
-const RULES_MIN: u32 = 3;
 
 /// Synchronized clocks differ by less than this.
 const CLOCK_SKEW_MS_MAX: i64 = 2_000;
@@ -135,9 +132,11 @@ fn check_cluster(
     }
     Settings { limits, voters: 1 }.check().map_err(|why| why.to_string())?;
 
-    if status.rules < RULES_MIN {
+    // A leader that has not upgraded its old data would silently drop the marks' schedules.
+    let required = *RULES_SERVED.start();
+    if status.rules < required {
         return Err(format!(
-            "the cluster has state machine version {}, but a restore needs {RULES_MIN}; bootstrap it with current servers",
+            "the cluster has state machine version {}, but a restore needs {required}; upgrade the servers",
             status.rules
         ));
     }

@@ -37,7 +37,6 @@ const SIGNAL_MAX: i32 = 64;
 /// The command's lock, with its own dedicated client.
 pub struct CommandLock {
     name: String,
-    target: Target,
     client: Client,
     pub outages: Outages,
     request: LockBuilder,
@@ -87,7 +86,6 @@ impl CommandLock {
         let started = clock.monotonic();
         Ok(CommandLock {
             name,
-            target: target.clone(),
             outages,
             client,
             request,
@@ -120,8 +118,7 @@ impl CommandLock {
     async fn not_acquired(&self, error: Error) -> Result<ExitCode, Failure> {
         match (&error, self.conflict_exit_code) {
             (Error::Done(done), _) if let AtEnd::Finish(keep) = self.at_end => {
-                skips::report(done, keep, self.clock.monotonic() - self.started, &self.target)
-                    .await;
+                skips::report(done, keep, self.clock.monotonic() - self.started);
                 Ok(ExitCode::SUCCESS)
             }
             // A wait that ends during an outage does not show that the lock is still held.

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use raftlock::Schedule;
-use raftlock_proto::limits::KEEP_MIN;
 
 /// How long a done mark is retained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,10 +29,6 @@ impl Keep {
     pub fn left(self, since_start: Duration) -> Duration {
         match self {
             Keep::For(time) => time,
-            // The run is backdated so far that the next one is already due. Current clients can
-            // replace a mark when their run is due, but clients of older releases skip the job for
-            // as long as any mark exists. So keep the mark short.
-            Keep::Every { schedule, backdated } if backdated >= schedule.gap() => KEEP_MIN,
             Keep::Every { schedule, backdated } => {
                 schedule.keep(backdated.saturating_add(since_start))
             }
@@ -195,7 +190,7 @@ mod tests {
         assert_eq!((daily.left(MINUTE), daily.overruns(MINUTE)), (HOUR * 20 - MINUTE, false));
         assert_eq!((daily.left(HOUR * 22), daily.overruns(HOUR * 22)), (HOUR * 2, false));
         assert!(daily.overruns(HOUR * 22 + MINUTE));
-        assert_eq!(Keep::Every { schedule: DAY.into(), backdated: DAY * 3 }.left(MINUTE), KEEP_MIN);
+        assert_eq!(Keep::Every { schedule: DAY.into(), backdated: DAY * 3 }.left(MINUTE), HOUR * 2);
         assert_eq!(Keep::For(DAY).left(HOUR), DAY);
         assert!(!Keep::For(DAY).overruns(DAY));
     }

@@ -6,19 +6,13 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
 use raftlock::Done;
-use raftlock_proto::v1::StatusRequest;
 
 use super::CommandArgs;
 use super::retention::Keep;
-use crate::args::target::Target;
 use crate::output::print;
-use crate::rpc::calls;
-
-/// The first state machine version that reports when the last run started.
-const RULES_OF_SCHEDULES: u32 = 3;
 
 /// Reports that `once` skipped its job, `waited` after this process started.
-pub async fn report(done: &Done, keep: Keep, waited: Duration, target: &Target) {
+pub fn report(done: &Done, keep: Keep, waited: Duration) {
     let name = &done.name;
     let owner = &done.owner;
     let next = print::in_utc(done.remaining);
@@ -33,9 +27,7 @@ pub async fn report(done: &Done, keep: Keep, waited: Duration, target: &Target) 
              if scheduled runs start late, lower --min-gap",
             print::brief(last_run)
         ));
-    } else if keep.is_mark_of_another_job(last_run + waited + done.remaining)
-        && (done.last_run.is_some() || !predates_schedules(target).await)
-    {
+    } else if keep.is_mark_of_another_job(last_run + waited + done.remaining) {
         print::aside(format_args!(
             "raftlock: skipped {name}: {owner} marked it done only until {next}, so another job probably uses the same lock name; \
              give each job its own name"
@@ -45,13 +37,6 @@ pub async fn report(done: &Done, keep: Keep, waited: Duration, target: &Target) 
             "raftlock: {name} was marked done by {owner}; it can run again after {next}"
         ));
     }
-}
-
-async fn predates_schedules(target: &Target) -> bool {
-    let ask = async |mut attempt: calls::Attempt| attempt.admin.status(StatusRequest {}).await;
-    calls::idempotent(target, Duration::ZERO, ask)
-        .await
-        .is_ok_and(|status| status.rules < RULES_OF_SCHEDULES)
 }
 
 /// In `once -- sh a.sh`, the lock name is "sh", which the next such job shares.

@@ -11,8 +11,7 @@ use std::time::Duration;
 
 use lock_table::{
     Batch, CallId, Command, Contention, Event, LeaseVersion, Limits, LockMode, LockTable, Metadata,
-    Name, Outcome, Output, Owner, RULES_NEWEST, Secret, SessionId, Settings, Ticket, Token, Ttl,
-    Wait,
+    Name, Outcome, Output, Owner, Secret, SessionId, Settings, Ticket, Token, Ttl, Wait,
 };
 use raftlock::Schedule;
 use rand::rngs::StdRng;
@@ -51,7 +50,6 @@ enum YearStep {
 
 struct Year {
     table: LockTable,
-    version: u32,
     starts: Vec<JobStart>,
     outages: Vec<Range<u64>>,
     steps: BTreeSet<(u64, YearStep)>,
@@ -65,12 +63,7 @@ struct Year {
 impl Year {
     /// Simulates the year. Each of the `disasters` is an outage after which the cluster is restored
     /// from scratch.
-    fn run(
-        version: u32,
-        starts: Vec<JobStart>,
-        outages: Vec<Range<u64>>,
-        disasters: &[Range<u64>],
-    ) -> Year {
+    fn run(starts: Vec<JobStart>, outages: Vec<Range<u64>>, disasters: &[Range<u64>]) -> Year {
         let arrivals =
             starts.iter().enumerate().map(|(index, start)| (start.at, YearStep::Arrive(index)));
         let steps = arrivals
@@ -79,17 +72,8 @@ impl Year {
         let mut outages = [outages.as_slice(), disasters].concat();
         outages.sort_by_key(|outage| outage.start);
         let (table, sessions) = (LockTable::new(), BTreeMap::new());
-        let mut year = Year {
-            table,
-            version,
-            starts,
-            outages,
-            steps,
-            now: 0,
-            sessions,
-            ran: Vec::new(),
-            reported: 0,
-        };
+        let mut year =
+            Year { table, starts, outages, steps, now: 0, sessions, ran: Vec::new(), reported: 0 };
         year.bootstrap();
         while let Some((at, step)) = year.steps.pop_first() {
             match year.outage_at(at).filter(|_| step != YearStep::Restore) {
@@ -212,7 +196,7 @@ impl Year {
 
     fn apply(&mut self, batch: Batch) -> Vec<Output> {
         self.table
-            .begin(Batch { rules: self.version, wall_ms: NEW_YEAR + self.now, ..batch })
+            .begin(Batch { wall_ms: NEW_YEAR + self.now, ..batch })
             .expect("a supported state machine version");
         let mut outputs = Vec::new();
         while !self.table.step(usize::MAX, &mut outputs) {}
@@ -251,15 +235,13 @@ impl Year {
         let is_reported =
             start.keep.is_unexpected_skip(Duration::from_millis(contention.last_run_ms));
         self.reported += usize::from(is_reported);
-        if self.version == RULES_NEWEST {
-            let age = start.at.saturating_sub(self.ran.last().expect("a run set the mark").at);
-            assert_eq!(
-                is_reported,
-                age > period(start.keep) / 2,
-                "run {}, {age} ms after the last",
-                start.run
-            );
-        }
+        let age = start.at.saturating_sub(self.ran.last().expect("a run set the mark").at);
+        assert_eq!(
+            is_reported,
+            age > period(start.keep) / 2,
+            "run {}, {age} ms after the last",
+            start.run
+        );
         self.execute(Command::Close { session });
     }
 
@@ -343,7 +325,7 @@ fn every_run_of_a_year_happens_once_despite_outages_disasters_and_daylight_savin
             let (mut random, times) = (StdRng::seed_from_u64(seed), cron_times(period));
             let starts = on_three_hosts(&times, every(period, None), period / 100, &mut random);
             let outages = outages(&times, period, &mut random);
-            let year = Year::run(RULES_NEWEST, starts, outages, &disasters(&times, period));
+            let year = Year::run(starts, outages, &disasters(&times, period));
             let first_wrong = (0..).zip(year.runs()).find(|(expected, run)| expected != run);
             assert_eq!(
                 (first_wrong, year.ran.len()),
@@ -353,17 +335,6 @@ fn every_run_of_a_year_happens_once_despite_outages_disasters_and_daylight_savin
             assert_eq!(year.reported, 0);
         }
     }
-}
-
-/// A control for the test above. State machine version 2 does not store the job's schedule, so a
-/// done mark expires only by the lock table's clock. An outage stops that clock, and the mark can
-/// then last long enough to block the next run.
-#[test]
-fn outages_cause_skipped_runs_under_state_machine_version_2() {
-    let (mut random, times) = (StdRng::seed_from_u64(0), cron_times(DAY));
-    let starts = on_three_hosts(&times, every(DAY, None), MINUTE, &mut random);
-    let year = Year::run(2, starts, outages(&times, DAY, &mut random), &[]);
-    assert!(year.ran.len() < times.len());
 }
 
 #[test]
@@ -382,7 +353,7 @@ fn a_shortened_period_takes_effect_with_its_first_run() {
             (now, count) = (times[2], count + 3);
         }
     }
-    assert_eq!(Year::run(RULES_NEWEST, starts, Vec::new(), &[]).runs(), Vec::from_iter(0..count));
+    assert_eq!(Year::run(starts, Vec::new(), &[]).runs(), Vec::from_iter(0..count));
 }
 
 #[test]
@@ -393,7 +364,7 @@ fn a_randomly_delayed_timer_runs_daily_with_min_gap_and_otherwise_reports_skips(
             let mut random = StdRng::seed_from_u64(seed);
             let starts = on_three_hosts(&times, every(DAY, min_gap), 12 * HOUR, &mut random);
             let enabled = starts.chunks(3).flat_map(|all| &all[3 - hosts..]);
-            Year::run(RULES_NEWEST, enabled.copied().collect(), Vec::new(), &[])
+            Year::run(enabled.copied().collect(), Vec::new(), &[])
         };
         for hosts in [1, 3] {
             assert_eq!(year(Some(12 * HOUR), hosts).runs(), Vec::from_iter(0..365), "seed {seed}");
@@ -408,12 +379,7 @@ fn a_randomly_delayed_timer_runs_daily_with_min_gap_and_otherwise_reports_skips(
 fn a_job_that_takes_longer_than_its_period_builds_no_queue() {
     let keep = every(HOUR, None);
     let start = |run| JobStart { run, at: run * HOUR, keep, work: 150 * MINUTE, fails: false };
-    let year = Year::run(
-        RULES_NEWEST,
-        (0..1_000).flat_map(|run| [start(run); 3]).collect(),
-        Vec::new(),
-        &[],
-    );
+    let year = Year::run((0..1_000).flat_map(|run| [start(run); 3]).collect(), Vec::new(), &[]);
     assert!(year.ran.len() >= 1_000 * 60 / 150, "it runs back to back");
     assert!(
         year.now < 1_000 * HOUR + 2 * 150 * MINUTE,

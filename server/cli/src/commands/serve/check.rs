@@ -83,16 +83,9 @@ pub fn execute(args: Args) -> Result<(), Failure> {
         );
     }
 
-    if file.principals().any(|principal| principal.table().has_newer_keys()) {
-        print::aside(
-            "note: older servers reject the keys `locks`, `memory` and `streams`; upgrade all servers before using them",
-        );
-    }
     let rules = file.principals().flat_map(|principal| &principal.table().jwt);
     for issuer in rules.map(|rule| &rule.issuer).collect::<BTreeSet<_>>() {
-        print::aside(format_args!(
-            "note: every server needs `--jwks {issuer}=FILE`; older servers reject the key `jwt`, so upgrade all servers first"
-        ));
+        print::aside(format_args!("note: every server needs `--jwks {issuer}=FILE`"));
     }
     file.warnings().for_each(|warning| print::aside(format_args!("warning: {warning}")));
 

@@ -117,8 +117,7 @@ fn start(
 
     // An empty configuration file or a mangled data directory path is fatal for a server without
     // data, which might otherwise bootstrap a separate cluster by accident. A server that has data
-    // only warns, because settings that an earlier release accepted must keep working after
-    // an upgrade.
+    // only warns, because its settings have worked so far, and it must be able to restart.
     let is_new = !has_data(&config.data_dir);
     if is_new && let Some(warning) = warnings.first() {
         return Err(Failure::Usage(warning.clone()));

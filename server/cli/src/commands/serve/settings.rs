@@ -120,9 +120,7 @@ pub struct ServeSettings {
     #[serde(deserialize_with = "values::time")]
     default_ttl: Option<Duration>,
     /// Grant only fencing tokens above this number, in a new or an existing cluster. Set it on
-    /// every server. An existing multi-server cluster needs state machine version 3 (`rules` in
-    /// `raftlock status`); a single server upgrades to version 3 if its fencing tokens are below
-    /// the floor.
+    /// every server.
     #[arg(long, value_name = "TOKEN")]
     #[serde(deserialize_with = "values::number")]
     token_floor: Option<u64>,

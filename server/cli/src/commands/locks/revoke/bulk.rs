@@ -99,8 +99,8 @@ fn counted(count: usize, what: &str) -> String {
     if count == 1 { format!("1 {what}") } else { format!("{count} {what}s") }
 }
 
-/// Lists the selected holds. A server of an older release ignores the `holder` filter, so the
-/// owners are checked here too.
+/// Lists the selected holds. A lock that matches the `holder` filter can have other holders too,
+/// so each owner is checked.
 async fn find(selector: &RevokeSelector, target: &Target) -> Result<Vec<HoldToRevoke>, Failure> {
     let mut holds = Vec::new();
     let RevokeSelector { prefix, holder, exact, done } = selector;
