@@ -99,7 +99,6 @@ class RaftLock(Cluster):
     def __init__(self, program: Path, protocol: str = "", threads: int | None = None) -> None:
         super().__init__()
         self.program, self.protocol = program, protocol or self.protocol
-        # A release without `--threads` would reject the flag, but only warns about the variable.
         self.environment = os.environ | ({"RAFTLOCK_THREADS": str(threads)} if threads else {})
 
     def start(self) -> None:

@@ -422,7 +422,6 @@ impl ServerFailure {
     }
 
     pub(crate) fn silence(limit: Duration) -> ServerFailure {
-        // The tests of released SDKs match this text.
         ServerFailure::new(format!("no answer within {}", HumanDuration(limit)))
     }
 

@@ -1,8 +1,7 @@
 //! Protobuf messages and gRPC stubs for RaftLock, a distributed lock service.
 //!
-//! [`v1`] is the client API, and [`peer`] is the internal API between servers. Both are backward
-//! compatible: fields, methods and enum values are only ever added, and a test checks them against
-//! the released version.
+//! [`v1`] is the client API, and [`peer`] is the internal API between servers. A test checks
+//! that both are compatible with the previous release.
 //!
 //! The code is generated from `raftlock/v1/*.proto` and checked in, so building this crate does not
 //! require `protoc`. With the `generate` feature, `tests/generated.rs` regenerates the code and

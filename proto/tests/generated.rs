@@ -62,42 +62,10 @@ fn generate(root: &Path, out: &Path) {
         .emit_rerun_if_changed(false)
         .compile_fds(descriptors)
         .expect("the wire code can be generated");
-    let file = out.join("raftlock.v1.rs");
-    let code = fs::read_to_string(&file).expect("just written");
-    fs::write(file, LATER_METHODS.into_iter().fold(with_boxed_batch_stream(code), with_default))
-        .expect("it can be written");
-}
-
-/// Methods added after the first release. They get default bodies, so that existing service
-/// implementations, such as test fakes, still compile.
-const LATER_METHODS: [&str; 5] = ["history", "teams", "batch", "annotate", "set_log_level"];
-
-/// Replaces the associated stream type of `Batch` with a boxed stream. An associated type cannot
-/// have a default, so existing service implementations would not compile without defining it.
-fn with_boxed_batch_stream(mut code: String) -> String {
-    const BOXED: &str = "tonic::codegen::BoxStream<super::BatchResponse>";
-    let begin = code
-        .find("        /// Server streaming response type for the Batch method.")
-        .expect("the trait has it");
-    let end = begin + code[begin..].find(";\n").expect("the declaration ends") + 2;
-    code.replace_range(begin..end, "");
-    code.replace("Self::BatchStream", BOXED).replace("T::BatchStream", BOXED)
-}
-
-/// Adds a default body to a service trait's method. tonic's own option for default stubs would
-/// change the types of all streams.
-fn with_default(mut code: String, method: &str) -> String {
-    let begin = code.find(&format!("  async fn {method}(")).expect("a trait has it");
-    let end = begin + code[begin..].find(';').expect("it has no body");
-    code.replace_range(
-        end..=end,
-        &format!(" {{\n            Err(tonic::Status::unimplemented({method:?}))\n        }}"),
-    );
-    code
 }
 
 /// Describes the wire format, with one line per field, enum value and method. A test in
-/// `tests/harness/src/released.rs` compares these lines with those of the released version.
+/// `tests/harness/src/released.rs` compares these lines with those of the previous release.
 fn lines(pool: &DescriptorPool) -> String {
     let fields = pool.all_messages().flat_map(|message| {
         let line = |field: FieldDescriptor| {

@@ -28,8 +28,6 @@ mod responses;
 pub mod store;
 mod system;
 
-#[doc(hidden)]
-pub use auth as rights;
 pub use cluster::members;
 #[doc(hidden)]
 pub use net::dns_cache::cached_resolver;
@@ -68,9 +66,7 @@ pub mod fuzz_entry_points {
 /// without a Raft log.
 #[doc(hidden)]
 pub mod session_streams {
-    pub use crate::leader::{
-        Leader, respond_to_resume, respond_to_resume as answer_resume, take_op,
-    };
+    pub use crate::leader::{Leader, respond_to_resume, take_op};
     pub use crate::responses::event_queue::EventQueue;
     pub use crate::responses::streams::{Origin, StreamId, Streams};
 }

@@ -46,7 +46,7 @@ def uncanceled_block(name: str) -> str:
 
 
 def deferred_work(name: str, output: object) -> str | None:
-    """Describes a result that continues its work after the lock is released. Raising an error would break released programs."""
+    """Describes a result that continues its work after the lock is released."""
     futures = tuple(module.Future for module in map(sys.modules.get, ("asyncio.futures", "concurrent.futures")) if module)
     if not isinstance(output, _DEFERRED) and not (isinstance(output, futures) and not output.done()):
         return None

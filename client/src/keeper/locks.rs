@@ -183,8 +183,7 @@ impl Keeper {
         }
     }
 
-    /// Logs the beginning and the end of an outage, each once. The tests of released SDKs match "no
-    /// server answers", "lost" and "a server answers again".
+    /// Logs the beginning and the end of an outage, each once.
     pub(super) fn log_outage(&mut self, now: Now) {
         if self.sessions.is_empty() {
             // Without sessions, the client stops reconnecting, so it cannot track an outage.

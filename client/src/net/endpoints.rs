@@ -305,7 +305,6 @@ impl EndpointRotation {
                     self.known.iter_mut().for_each(|known| known.warned = false);
                     return Reached::Changed { before: before.unwrap_or_default() };
                 }
-                // The tests of released SDKs match the text before the hint.
                 format!("belongs to cluster {cluster}, not to {ours}; skipped ({REPLACED_HINT})")
             }
             (None, _) => "not a RaftLock server (no cluster ID); skipped".to_owned(),
@@ -397,7 +396,6 @@ impl EndpointRotation {
                 .filter(|address| *address != known.target.name),
             reason: match &known.failure {
                 _ if in_use == Some(known.target.address.as_str()) => {
-                    // The tests of released SDKs match this text.
                     "connected, but the cluster gave no answer".to_owned()
                 }
                 Some(failure) => failure.reason.clone(),

@@ -274,9 +274,6 @@ struct Loaded<C> {
     rejection: Option<String>,
 }
 
-/// The former name of [`TlsDirectory`], kept so that existing programs still compile.
-pub type TlsFolder<C> = TlsDirectory<C>;
-
 impl<C: Send + Sync + 'static> TlsDirectory<C> {
     /// Loads the files. An error identifies the invalid file.
     pub fn open(

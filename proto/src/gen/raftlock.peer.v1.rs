@@ -147,7 +147,7 @@ pub struct AppendReply {
     /// The follower cannot connect to the leader, so it cannot forward its clients' requests.
     #[prost(bool, tag = "13")]
     pub cannot_forward: bool,
-    /// The follower has corrupt data. It also sets `last_resort`, for older leaders.
+    /// The follower has corrupt data.
     #[prost(bool, tag = "14")]
     pub corrupt: bool,
     /// The follower's disk hangs, or it has recently failed to replicate as the leader. It also sets `last_resort`.
@@ -343,7 +343,7 @@ pub struct HelloReply {
     #[prost(bool, tag = "7")]
     pub knows_cluster: bool,
     /// Chosen randomly at startup and never stored, so a server running on a copy of this data directory has a different nonce. 0
-    /// means that the server runs an older version, which does not set the fields below.
+    /// means that the server is too old to be a peer, and does not set the fields below.
     #[prost(fixed64, tag = "8")]
     pub nonce: u64,
     /// Whether this server's cluster can serve requests.
@@ -382,7 +382,7 @@ pub struct JoinReply {
     /// If `joined` is false: the leader to ask instead, if known.
     #[prost(message, optional, tag = "2")]
     pub leader: ::core::option::Option<Member>,
-    /// The responding server's cluster ID. Empty if that server runs an older version.
+    /// The responding server's cluster ID.
     #[prost(bytes = "bytes", tag = "3")]
     pub cluster_id: ::prost::bytes::Bytes,
 }

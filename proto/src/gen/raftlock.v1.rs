@@ -45,20 +45,19 @@ pub struct LockRequest {
     #[prost(message, optional, tag = "11")]
     pub unless_repeated: ::core::option::Option<OpError>,
     /// Enables long polling: the server responds after this many milliseconds, with `queued` set if the request is still waiting.
-    /// Requires `request_id`. If 0, the server responds when the wait is over. Rejected with `INVALID_ARGUMENT` before state machine version 2.
+    /// Requires `request_id`. If 0, the server responds when the wait is over.
     #[prost(int64, tag = "12")]
     pub answer_ms: i64,
     /// Makes the request one run of a periodic job. Only for `MODE_EXCLUSIVE`.
     #[prost(message, optional, tag = "13")]
     pub schedule: ::core::option::Option<Schedule>,
     /// Declares that the holder will mark the lock done. If the cluster has no room for another done mark, the call then fails
-    /// with `LIMIT_REACHED`, unless it is a retry or the lock is already marked done. No room is reserved. Servers before 0.1.3 ignore this field
-    /// in gRPC, and reject it in JSON.
+    /// with `LIMIT_REACHED`, unless it is a retry or the lock is already marked done. No room is reserved.
     #[prost(bool, tag = "14")]
     pub marks_done: bool,
 }
 /// The schedule of a periodic job. The cluster records when the run started, by the leader's wall clock, and keeps that time with the done mark.
-/// A later request with a schedule replaces the mark if it is due, even if the mark has not expired. Ignored before state machine version 3.
+/// A later request with a schedule replaces the mark if it is due, even if the mark has not expired.
 /// The request's own minimum gap decides, so a shorter gap replaces a mark early. That needs only `lock`, and is recorded in the audit log.
 /// After the work, release the lock with `keep_ms` set to the minimum gap minus the elapsed time, but at least a twelfth of the period.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -112,7 +111,7 @@ pub struct LockResponse {
     /// Retry the call immediately to keep waiting, or call `Unlock` with the `request_id` to leave the queue.
     #[prost(bool, tag = "10")]
     pub queued: bool,
-    /// If `success` is true: the lease version, to pass to the next `Renew`. Always 0 before state machine version 3.
+    /// If `success` is true: the lease version, to pass to the next `Renew`.
     #[prost(uint64, tag = "11")]
     pub lease_version: u64,
     /// If `done` is true and the request had a `schedule`: how many milliseconds before this run the last run started, or 0 if unknown.
@@ -177,7 +176,7 @@ pub struct RenewRequest {
     #[prost(uint64, tag = "6")]
     pub lease_version: u64,
     /// Extends the lease and its TTL to at least this many milliseconds, but never shortens either. Cannot be combined with a TTL.
-    /// Ignored before state machine version 3, so check `remaining_ms` in the response.
+    /// Count the lease from `remaining_ms` in the response, not from this field.
     #[prost(int64, tag = "7")]
     pub at_least_ms: i64,
 }
@@ -199,8 +198,7 @@ pub struct RenewResponse {
     /// If the lock was revoked: the reason given, which may be empty.
     #[prost(string, tag = "5")]
     pub revoked_reason: ::prost::alloc::string::String,
-    /// If `success` is true: the new lease version, to pass to the next `Renew`. Always 0 before state machine version 3, in which case the request's
-    /// `lease_version` and `at_least_ms` were ignored.
+    /// If `success` is true: the new lease version, to pass to the next `Renew`.
     #[prost(uint64, tag = "6")]
     pub lease_version: u64,
 }
@@ -435,7 +433,7 @@ pub struct LockHolder {
     /// The lease TTL in milliseconds. Each renewal resets the lease to this length.
     #[prost(int64, tag = "12")]
     pub ttl_ms: i64,
-    /// Set only if `GetLockRequest.with_ages` is true, and the leader supports it.
+    /// Set only if `GetLockRequest.with_ages` is true.
     #[prost(message, optional, tag = "13")]
     pub ages: ::core::option::Option<HoldAges>,
 }
@@ -446,7 +444,7 @@ pub struct HoldAges {
     /// The request that acquired the lock was sent at least this many milliseconds ago.
     #[prost(int64, tag = "1")]
     pub grant_ms: i64,
-    /// The current lease version. 0 for a lock that belongs to a session stream, and before state machine version 3.
+    /// The current lease version. 0 for a lock that belongs to a session stream, or that has not been renewed since its data was upgraded.
     #[prost(uint64, tag = "2")]
     pub lease_version: u64,
     /// Every acquire and renewal up to `lease_version` was sent at least this many milliseconds ago.
@@ -518,14 +516,14 @@ pub struct ListLocksRequest {
     #[prost(string, tag = "3")]
     pub page_token: ::prost::alloc::string::String,
     /// Returns only locks that have waiters, longest queue first, with queue lengths bucketed by powers of two. An empty page is not necessarily
-    /// the last. Older servers ignore this field and `holder`, and return all locks.
+    /// the last.
     #[prost(bool, tag = "4")]
     pub waited_for: bool,
     /// Returns only locks held by an owner that starts with this prefix. An empty page is not necessarily the last.
     /// Cannot be combined with `waited_for`.
     #[prost(string, tag = "5")]
     pub holder: ::prost::alloc::string::String,
-    /// Whether to return the `mark` of each lock that is marked done. Servers before 0.1.4 ignore this field in gRPC, and reject it in JSON.
+    /// Whether to return the `mark` of each lock that is marked done.
     #[prost(bool, tag = "6")]
     pub with_marks: bool,
 }
@@ -649,7 +647,7 @@ pub struct HistoryResponse {
     #[prost(uint64, tag = "5")]
     pub left_out: u64,
     /// The 100 most recent periods since `reaches_back_ms` in which this server may have missed the end of a hold, or does not know its time:
-    /// for example, because the server caught up from a snapshot, could not write its history, or followed a leader of an older version.
+    /// for example, because the server caught up from a snapshot, could not write its history, or applied log entries without a time.
     #[prost(message, repeated, tag = "6")]
     pub gaps: ::prost::alloc::vec::Vec<TimeSpan>,
     /// Whether the search stopped at its time limit of 1 second, so that any matching hold may be missing. `gaps` then covers the whole
@@ -697,11 +695,10 @@ pub struct PastHold {
     /// If the lock was revoked: the reason given, which may be empty.
     #[prost(string, tag = "8")]
     pub revoked_reason: ::prost::alloc::string::String,
-    /// Whether the hold may have begun earlier than `held` says. The server knows the grant only from a snapshot, or from a leader of an
-    /// older version, which does not record times.
+    /// Whether the hold may have begun earlier than `held` says. The server knows the grant only from a snapshot, or from a log entry without a time.
     #[prost(bool, tag = "9")]
     pub start_estimated: bool,
-    /// Whether the hold may have ended earlier than `held` says. The leader ran an older version, so the time is when the responding server
+    /// Whether the hold may have ended earlier than `held` says. Its log entry has no time, so the time is when the responding server
     /// learned of the end.
     #[prost(bool, tag = "10")]
     pub end_estimated: bool,
@@ -1555,7 +1552,6 @@ pub struct StatusResponse {
         u64,
     >,
     /// The state machine version. The cluster switches to a newer version 24 hours after all members support it, and never switches back.
-    /// A split-brain takeover, or a `--token-floor` above a single server's fencing tokens, triggers the switch immediately.
     /// Until the switch, servers can be downgraded.
     #[prost(uint32, tag = "36")]
     pub rules: u32,
@@ -1594,10 +1590,10 @@ pub struct StatusResponse {
     /// How long this server's periodic test write has been waiting for the disk, in milliseconds, or 0 if it has finished.
     #[prost(uint64, tag = "50")]
     pub disk_wait_ms: u64,
-    /// This server's `--election-max`, in milliseconds. Older servers report 0.
+    /// This server's `--election-max`, in milliseconds.
     #[prost(uint64, tag = "51")]
     pub election_max_ms: u64,
-    /// The ACL, TLS and JWKS files that this server has failed to load. Older servers report none.
+    /// The ACL, TLS and JWKS files that this server has failed to load.
     #[prost(message, repeated, tag = "52")]
     pub reload_failures: ::prost::alloc::vec::Vec<ReloadFailure>,
 }
@@ -2068,8 +2064,7 @@ pub mod raft_lock_client {
                 .insert(GrpcMethod::new("raftlock.v1.RaftLock", "Renew"));
             self.inner.unary(req, path, codec).await
         }
-        /// Replaces the metadata of a lock that `client_id` acquired with `Lock`. Does not renew the lease. Rejected with `INVALID_ARGUMENT` before
-        /// state machine version 3. Older servers that lack this method return `UNIMPLEMENTED`.
+        /// Replaces the metadata of a lock that `client_id` acquired with `Lock`. Does not renew the lease.
         ///
         /// Safe to retry with the same `sequence`.
         ///
@@ -2101,8 +2096,7 @@ pub mod raft_lock_client {
         /// Executes up to 256 `Lock`, `Unlock` and `Renew` operations, and streams each result as soon as it is known. Each operation behaves like its
         /// unary call. The operations are not atomic, and run in no particular order. Canceling the call cancels only the operations without a result.
         ///
-        /// If the call fails, operations without a result have an unknown outcome. Retry them as you would their unary calls. Older servers that
-        /// lack this method return `UNIMPLEMENTED`.
+        /// If the call fails, operations without a result have an unknown outcome. Retry them as you would their unary calls.
         ///
         /// Each operation requires the permission of its unary call.
         pub async fn batch(
@@ -2357,8 +2351,7 @@ pub mod raft_lock_server {
             &self,
             request: tonic::Request<super::RenewRequest>,
         ) -> std::result::Result<tonic::Response<super::RenewResponse>, tonic::Status>;
-        /// Replaces the metadata of a lock that `client_id` acquired with `Lock`. Does not renew the lease. Rejected with `INVALID_ARGUMENT` before
-        /// state machine version 3. Older servers that lack this method return `UNIMPLEMENTED`.
+        /// Replaces the metadata of a lock that `client_id` acquired with `Lock`. Does not renew the lease.
         ///
         /// Safe to retry with the same `sequence`.
         ///
@@ -2369,22 +2362,23 @@ pub mod raft_lock_server {
         ) -> std::result::Result<
             tonic::Response<super::AnnotateResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("annotate"))
-        }
+        >;
+        /// Server streaming response type for the Batch method.
+        type BatchStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::BatchResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
         /// Executes up to 256 `Lock`, `Unlock` and `Renew` operations, and streams each result as soon as it is known. Each operation behaves like its
         /// unary call. The operations are not atomic, and run in no particular order. Canceling the call cancels only the operations without a result.
         ///
-        /// If the call fails, operations without a result have an unknown outcome. Retry them as you would their unary calls. Older servers that
-        /// lack this method return `UNIMPLEMENTED`.
+        /// If the call fails, operations without a result have an unknown outcome. Retry them as you would their unary calls.
         ///
         /// Each operation requires the permission of its unary call.
         async fn batch(
             &self,
             request: tonic::Request<super::BatchRequest>,
-        ) -> std::result::Result<tonic::Response<tonic::codegen::BoxStream<super::BatchResponse>>, tonic::Status> {
-            Err(tonic::Status::unimplemented("batch"))
-        }
+        ) -> std::result::Result<tonic::Response<Self::BatchStream>, tonic::Status>;
         /// Revokes any client's lock. The holder can no longer renew, and the lock becomes free when the holder releases it or the current lease expires.
         /// If the lock is marked done, clears the done mark immediately.
         ///
@@ -2426,9 +2420,7 @@ pub mod raft_lock_server {
         async fn history(
             &self,
             request: tonic::Request<super::HistoryRequest>,
-        ) -> std::result::Result<tonic::Response<super::HistoryResponse>, tonic::Status> {
-            Err(tonic::Status::unimplemented("history"))
-        }
+        ) -> std::result::Result<tonic::Response<super::HistoryResponse>, tonic::Status>;
         /// Server streaming response type for the Watch method.
         type WatchStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::WatchResponse, tonic::Status>,
@@ -2725,7 +2717,7 @@ pub mod raft_lock_server {
                     > tonic::server::ServerStreamingService<super::BatchRequest>
                     for BatchSvc<T> {
                         type Response = super::BatchResponse;
-                        type ResponseStream = tonic::codegen::BoxStream<super::BatchResponse>;
+                        type ResponseStream = T::BatchStream;
                         type Future = BoxFuture<
                             tonic::Response<Self::ResponseStream>,
                             tonic::Status,
@@ -3303,9 +3295,7 @@ pub mod admin_server {
         async fn teams(
             &self,
             request: tonic::Request<super::TeamsRequest>,
-        ) -> std::result::Result<tonic::Response<super::TeamsResponse>, tonic::Status> {
-            Err(tonic::Status::unimplemented("teams"))
-        }
+        ) -> std::result::Result<tonic::Response<super::TeamsResponse>, tonic::Status>;
         /// Removes or replaces a member, sets the number of voters, transfers leadership, or sets a cluster limit. Any server accepts the request,
         /// and the leader executes it.
         ///
@@ -3331,9 +3321,7 @@ pub mod admin_server {
         ) -> std::result::Result<
             tonic::Response<super::SetLogLevelResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("set_log_level"))
-        }
+        >;
     }
     /// Cluster administration. Responses describe the responding server's own view unless a field says otherwise.
     #[derive(Debug)]

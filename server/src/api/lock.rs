@@ -137,10 +137,12 @@ impl RaftLock for LockService {
         execute(&self.edge, CallKind::Write, request, LocalLeader::annotate, remote).await
     }
 
+    type BatchStream = Responses<v1::BatchResponse>;
+
     async fn batch(
         &self,
         request: Request<v1::BatchRequest>,
-    ) -> Result<Response<Responses<v1::BatchResponse>>, Status> {
+    ) -> Result<Response<Self::BatchStream>, Status> {
         let call = BatchCall {
             calls: self.unary(),
             room: self.batch_room.clone(),

@@ -48,11 +48,6 @@ pub use redact::Redact;
 pub use requester::Requester;
 pub use requests::{Guarded, LockScope};
 pub use stream_quota::QuotaSlot;
-// Former names, kept so that code written for earlier releases still compiles.
-pub use {
-    AccessDenied as AccessRefused, Acl as Rights, AclFile as RightsFile, AclUsage as RightsUsage,
-    QuotaSlot as Place,
-};
 
 use crate::config::{Config, ConfigError, IssuerKeys};
 use crate::system::clock::{Clock, SystemClock};

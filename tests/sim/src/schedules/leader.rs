@@ -214,6 +214,22 @@ impl RaftLock for Service {
         Err(Status::unimplemented("the SDK does not call it"))
     }
 
+    async fn annotate(
+        &self,
+        _: Request<v1::AnnotateRequest>,
+    ) -> Result<Response<v1::AnnotateResponse>, Status> {
+        Err(Status::unimplemented("the SDK does not call it"))
+    }
+
+    type BatchStream = Responses<v1::BatchResponse>;
+
+    async fn batch(
+        &self,
+        _: Request<v1::BatchRequest>,
+    ) -> Result<Response<Self::BatchStream>, Status> {
+        Err(Status::unimplemented("the SDK does not call it"))
+    }
+
     async fn renew(
         &self,
         _: Request<v1::RenewRequest>,
