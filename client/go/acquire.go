@@ -10,7 +10,6 @@ import (
 	"regexp"
 	"slices"
 	"strconv"
-	"strings"
 	"time"
 )
 
@@ -18,9 +17,6 @@ const (
 	waitMax = 10 * time.Minute // the longest wait that one request may ask for
 	// longPollInterval is the long-poll interval; a server keeps the queue position for 10 s.
 	longPollInterval = 3 * time.Second
-	// noLongPollPause is how long to avoid long polling on a server that rejected it; it may be
-	// upgraded.
-	noLongPollPause = time.Minute
 	// burstMax limits the concurrent Lock requests that do not wait. Thousands of them would time
 	// out, be retried, and leave the servers no time for renewals.
 	burstMax = 128
@@ -257,13 +253,14 @@ func (q *acquisition) request(ctx context.Context, name string, waits bool) (*le
 	return nil, err
 }
 
-// askForLock makes one attempt. An attempt that waits uses long polling if the server supports it.
+// askForLock makes one attempt. An attempt that waits is one long poll.
 func (q *acquisition) askForLock(
 	e *exchange, conn *connection, l *lease, waits bool,
 ) (answer, error) {
 	r := request{
 		Name: l.name, Owner: q.owner, ID: l.id, TTLMs: (l.ttl + l.delay).Milliseconds(),
 		Mode: q.mode(), Permits: q.permits, Capacity: q.capacity, Metadata: q.metadata,
+		MarksDone: q.marksDone,
 	}
 	if !waits {
 		return q.ask(e, conn, e.attemptTimeout, r)
@@ -293,54 +290,29 @@ func allowedWait(err error) time.Duration {
 	return time.Duration(ms) * time.Millisecond
 }
 
+// askToWait sends r as one long poll of a wait that may last up to most.
 func (q *acquisition) askToWait(
 	e *exchange, conn *connection, r request, most time.Duration,
 ) (answer, error) {
-	s := conn.server
 	rest := most
 	if q.wait < endless {
 		// Round up, and never send 0, which would leave the waiter from an earlier poll in the
 		// queue.
 		rest = min(max(q.deadline-now(), 0)+time.Millisecond, most)
 	}
+
 	r.WaitMs = rest.Milliseconds()
-	if hasPassed(&s.noLongPollUntil) {
-		longPoll := r
-		// The next poll must arrive before the wait expires.
-		longPoll.AnswerMs = min(longPollInterval, most/2).Milliseconds()
-		a, err := q.ask(e, conn, min(rest, longPollInterval)+e.attemptTimeout, longPoll)
-		if !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "answerMs") {
-			return a, err
-		}
-		s.noLongPollUntil.Store(int64(now() + noLongPollPause))
-	}
-	return q.ask(e, conn, rest+e.attemptTimeout, r)
+	// The next poll must arrive before the wait expires.
+	r.AnswerMs = min(longPollInterval, most/2).Milliseconds()
+	return q.ask(e, conn, min(rest, longPollInterval)+e.attemptTimeout, r)
 }
 
-// ask sends r with the fields of a job, if it is one, and again without those that the server does
-// not know.
+// ask sends r. For a periodic job, it adds the schedule with the time that has elapsed by now.
 func (q *acquisition) ask(
 	e *exchange, conn *connection, limit time.Duration, r request,
 ) (answer, error) {
-	for {
-		r.Schedule = q.run.field()
-		r.MarksDone = q.marksDone
-		a, err := e.ask(conn, limit, r)
-		switch {
-		case r.Schedule != nil && isUnknownField(err, "schedule"):
-			q.run.isUnsupported = true
-		case r.MarksDone && isUnknownField(err, "marksDone"):
-			q.marksDone = false
-		default:
-			return a, err
-		}
-	}
-}
-
-// isUnknownField reports whether err comes from an older server, which does not know the field.
-func isUnknownField(err error, field string) bool {
-	return errors.Is(err, ErrInvalid) &&
-		strings.Contains(err.Error(), "unrecognized field name '"+field+"'")
+	r.Schedule = q.run.field()
+	return e.ask(conn, limit, r)
 }
 
 // mayHaveRun reports whether a failed attempt may still have been executed.

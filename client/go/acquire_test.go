@@ -24,35 +24,21 @@ func TestLostAnswersAndLongPollsKeepTheRequestID(t *testing.T) {
 	}
 }
 
-func TestRefusalOfLongPollsIsRemembered(t *testing.T) {
-	t.Parallel()
-	f := serve(t, script{"Lock": inTurn(refuse("invalid_argument", "", "unrecognized field name 'answerMs'", ""), say(granted))})
-	client := connect(t, f)
-	mustLock(t, client)
-	mustLock(t, client)
-	for _, ms := range []int64{3000, 0, 0} {
-		want(t, next(t, f.seen["Lock"]).AnswerMs, ms)
-	}
-}
-
-func TestWaitWithoutLongPollsLeavesAFrozenServer(t *testing.T) {
+func TestWaitLeavesAServerThatNeverCompletesTheHandshake(t *testing.T) {
 	t.Parallel()
 	silent, err := net.Listen("tcp", "127.0.0.1:0")
 	wantError(t, err, nil)
 	defer silent.Close()
 	client := configure(t, Config{Endpoints: silent.Addr().String() + "," + serve(t, nil).URL})
-	client.cluster.current.noLongPollUntil.Store(math.MaxInt64)
 	mustLock(t, client)
 }
 
 func TestRateLimitIsWaitedOutAtTheSameServer(t *testing.T) {
 	t.Parallel()
-	for delay, pause := range map[string]time.Duration{"0.500s": 500 * time.Millisecond, "": pauseLimited} {
-		f := serve(t, script{"Lock": inTurn(refuse("resource_exhausted", "RATE_LIMITED", "", delay), say(granted))})
-		mustLock(t, connect(t, f, serve(t, nil)))
-		first, second := next(t, f.seen["Lock"]), next(t, f.seen["Lock"])
-		want(t, second.at.Sub(first.at) >= pause, true)
-	}
+	f := serve(t, script{"Lock": inTurn(refuse("resource_exhausted", "RATE_LIMITED", "", "0.500s"), say(granted))})
+	mustLock(t, connect(t, f, serve(t, nil)))
+	first, second := next(t, f.seen["Lock"]), next(t, f.seen["Lock"])
+	want(t, second.at.Sub(first.at) >= 500*time.Millisecond, true)
 }
 
 func TestBusyServerMovesOnlyThatCall(t *testing.T) {

@@ -22,7 +22,8 @@ const (
 	// call that waits for a lock delays other operations by at most freshLimit.
 	freshMax   = 2
 	freshLimit = 2 * time.Millisecond
-	// noBatchPause is how long to avoid Batch on a server that lacks it; it may be upgraded.
+	// noBatchPause is how long to avoid Batch behind a proxy that blocks it; the proxy may be
+	// reconfigured.
 	noBatchPause = time.Minute
 )
 
@@ -153,13 +154,13 @@ func (b *batcher) send(ops []*operation, responded func()) {
 		err = b.receive(f, body, ops)
 		body.Close()
 	}
-	isMissing := lacksBatch(status, err)
-	if isMissing {
+	isBlocked := isBatchBlocked(status, err)
+	if isBlocked {
 		b.conn.noBatchUntil.Store(int64(now() + noBatchPause))
 	}
 	// One operation that cannot be parsed fails the whole call, before anything is executed. It
 	// must not fail its neighbors.
-	resends := isMissing || status == http.StatusRequestEntityTooLarge ||
+	resends := isBlocked || status == http.StatusRequestEntityTooLarge ||
 		refusal(err).Code == "invalid_argument"
 	for _, op := range ops {
 		switch {
@@ -181,13 +182,12 @@ func (b *batcher) encode(ops []*operation) []byte {
 	return append(content[:len(content)-1], "]}"...)
 }
 
-// lacksBatch reports whether Batch is unavailable, because the server is too old or a proxy blocks
-// unknown paths.
-func lacksBatch(status int, err error) bool {
+// isBatchBlocked reports whether a proxy has rejected Batch as an unknown path or method.
+func isBatchBlocked(status int, err error) bool {
 	code := refusal(err).Code
-	isBlocked := code == "" &&
+	isForbidden := code == "" &&
 		(status == http.StatusForbidden || status == http.StatusMethodNotAllowed)
-	return isBlocked || status == http.StatusNotFound || code == "unimplemented"
+	return isForbidden || status == http.StatusNotFound || code == "unimplemented"
 }
 
 // receive settles operations as their results arrive, and replaces them with nil in ops. It returns

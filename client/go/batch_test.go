@@ -154,7 +154,7 @@ func TestBrokenCallRetriesOnlyTheUnansweredOperations(t *testing.T) {
 	}
 }
 
-func TestServerWithoutBatchGetsUnaryCallsForAMinute(t *testing.T) {
+func TestProxyThatBlocksBatchGetsUnaryCallsForAMinute(t *testing.T) {
 	t.Parallel()
 	for _, rejection := range []func(call) string{
 		status(http.StatusNotFound, `{"code":"unimplemented"}`),
@@ -188,15 +188,6 @@ func TestOperationThatCannotBeParsedFailsAlone(t *testing.T) {
 	results := lockInOneBatch(t, connect(t, f), "a", "b")
 	wantError(t, next(t, results[0]).err, ErrInvalid, "capacity")
 	wantToken(t, results[1], math.MaxUint64)
-}
-
-func TestWaitWithoutLongPollingHasItsOwnCall(t *testing.T) {
-	t.Parallel()
-	f := serve(t, nil)
-	client := connect(t, f)
-	client.cluster.current.noLongPollUntil.Store(math.MaxInt64)
-	mustLock(t, client)
-	want(t, len(f.seen["Batch"]), 0)
 }
 
 func TestCancellationLeavesNeighborsWaitingAndALateGrantIsReleased(t *testing.T) {

@@ -23,8 +23,7 @@ var (
 	ErrMayRunAgain = errors.New("raftlock: work completed but may run again")
 	// ErrUnavailable means that no server could serve the request in time.
 	ErrUnavailable = errors.New("raftlock: cluster unavailable")
-	// ErrInvalid means that an argument or a setting is invalid, or that the cluster is too old for
-	// the call.
+	// ErrInvalid means that an argument or a setting is invalid.
 	ErrInvalid = errors.New("raftlock: invalid argument")
 	// ErrDenied means that authentication failed or that the principal lacks a required permission.
 	ErrDenied = errors.New("raftlock: permission denied")

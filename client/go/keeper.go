@@ -40,7 +40,7 @@ func (l *Lock) renewed(one *lease, a answer) bool {
 	case a.RemainingMs > 0:
 		one.revoke(a)
 		if !l.isRevoked() { // another of the lock's names may already have been revoked
-			l.revocation = revocationOf(a)
+			l.revocation = Revocation{a.RevokedBy, a.RevokedReason}
 			close(l.revoked)
 		}
 	default:
@@ -232,17 +232,4 @@ func (l *Lock) detach() {
 	l.timer.Stop()
 	l.ignoreClose()
 	l.client.cluster.held.Add(-1)
-}
-
-func revocationOf(a answer) Revocation {
-	if a.RevokedBy != "" {
-		return Revocation{a.RevokedBy, a.RevokedReason}
-	}
-	// Older servers only say "Lock not renewed: revoked by ann: stuck; your hold ends in 900 ms".
-	_, text, _ := strings.Cut(a.Message, "revoked by ")
-	if end := strings.LastIndex(text, "; your hold ends"); end >= 0 {
-		text = text[:end]
-	}
-	by, reason, _ := strings.Cut(text, ": ")
-	return Revocation{by, reason}
 }

@@ -22,7 +22,7 @@ type lease struct {
 	// length is less than ttl if another client has renewed the lock with a shorter TTL.
 	length     time.Duration
 	start, end time.Duration
-	version    uint64 // the lease version in the newest response; 0 before state machine version 3
+	version    uint64 // the lease version in the newest response, or 0 if it had none
 	isRevoked  bool
 }
 
@@ -112,8 +112,8 @@ func (c *Client) renew(ctx context.Context, l *lease) (_ answer, answered bool) 
 }
 
 // shortenToDelay makes a lease expire after its lock delay. The fencing token and the lease version
-// keep a late request from shortening another lease. If the call fails, or the cluster has no lease
-// versions, the lease runs for its full length.
+// keep a late request from shortening another lease. If the call fails, or the lease has no
+// version to send, the lease runs for its full length.
 func (c *Client) shortenToDelay(ctx context.Context, l lease) {
 	r := request{
 		Name:    l.name,

@@ -65,8 +65,6 @@ func TestRevocationIsToldBeforeTheLoss(t *testing.T) {
 	want(t, lock.Revocation(), Revocation{"ann", "stuck"})
 	next(t, lock.Context().Done())
 	wantError(t, lock.Check(), ErrLost, "ann: stuck")
-	old := answer{Message: "Lock not renewed: revoked by host:7: a: b; your hold ends in 9 ms"}
-	want(t, revocationOf(old), Revocation{"host:7", "a: b"})
 }
 
 func TestReleaseWithALostAnswerIsNoLoss(t *testing.T) {
@@ -144,14 +142,14 @@ func TestLeadRunsAgainOnlyAfterItsOwnLoss(t *testing.T) {
 	want(t, terms, 2)
 }
 
-func TestWatchReconnectsPollsAndTellsOnlyChanges(t *testing.T) {
+func TestWatchReconnectsAndTellsOnlyChanges(t *testing.T) {
 	t.Parallel()
 	f := serve(t, script{
 		"Watch": inTurn(
 			say(`{"locks":[{"queueLength":1}]}`+"\n{}\n"+`{"error":{"code":"aborted"}}`),
 			say(`{"locks":[{"queueLength":1}]}`+"\n"+`{"locks":[{"queueLength":2}]}`+"\n"+`{"lo`),
-			refuse("unimplemented", "", "", "")),
-		"GetLock": inTurn(say(`{"queueLength":3}`), refuse("permission_denied", "", "", "")),
+			say(`{"locks":[{"queueLength":3}]}`+"\n"),
+			refuse("permission_denied", "", "", "")),
 	})
 	var waiters []int
 	var last error

@@ -46,9 +46,7 @@ func (e *exchange) start(conn *connection, limit time.Duration, r request) *oper
 	}
 	conn.use()
 	op.served = e.expect(conn, &op.request)
-	// A wait may join a Batch only if it uses long polling, because a withdrawn operation stays
-	// open on the server for as long as the rest of its Batch does.
-	if !e.isUpdate && (r.WaitMs == 0 || r.AnswerMs > 0) && hasPassed(&conn.noBatchUntil) {
+	if !e.isUpdate && hasPassed(&conn.noBatchUntil) {
 		conn.batchers[e.method].submit(op)
 	} else {
 		go op.sendUnary()

@@ -86,7 +86,7 @@ type terms struct {
 	noAutoRenew       bool
 	shared, counted   bool
 	asyncRelease      bool
-	marksDone         bool // only for Once and Every, until a server rejects the field
+	marksDone         bool // only for Once and Every
 	permits, capacity int
 	metadata          map[string]string
 	minGap            *time.Duration

@@ -48,11 +48,11 @@ func TestPrefixWatchReportsWhatVanishedDuringAReconnect(t *testing.T) {
 		say(line(4, true)), // a server that is behind
 		say(line(6, false, "b")),
 		say(line(7, false, "b")+line(7, true, "c", "d")),
-		refuse("unimplemented", "", "", ""))})
+		refuse("permission_denied", "", "", ""))})
 	var changes []string
 	for change, err := range connect(t, f).WatchAll(t.Context(), "") {
 		if err != nil {
-			wantError(t, err, ErrInvalid, "List")
+			wantError(t, err, ErrDenied)
 		} else {
 			changes = append(changes, fmt.Sprint(change.Name, change.HolderCount))
 		}

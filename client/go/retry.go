@@ -21,8 +21,6 @@ const (
 	pauseMin    = 25 * time.Millisecond // the initial backoff after all servers have failed
 	// pauseMax is the maximum backoff, so that the end of an outage is noticed soon.
 	pauseMax = 500 * time.Millisecond
-	// pauseLimited is the backoff after a rate limit error that has no retry delay.
-	pauseLimited = 200 * time.Millisecond
 	// retryDelayMax caps a server's retry delay, so that a bad value cannot stall a call.
 	retryDelayMax = time.Minute
 )
@@ -127,7 +125,7 @@ func (c *cluster) handleFailure(
 	case "RATE_LIMITED":
 		// The server works, so the call stays there.
 		c.throttled(conn.server, err)
-		return cmp.Or(refused.retryDelay, pauseLimited), skip
+		return refused.retryDelay, skip
 	case "QUEUE_BUSY", "TOO_MANY_WATCHES", "CHANGES_MISSED", "SLOW_CONSUMER":
 		// Only this call moves to another server.
 		return refused.retryDelay, skip + 1

@@ -20,9 +20,6 @@ func OnSkip(report func(sinceLastRun time.Duration)) Option {
 type scheduledRun struct {
 	period, minGap time.Duration // a minGap of 0 is the default
 	began          time.Duration
-	// isUnsupported means that a server has rejected the schedule field; the next call of Every
-	// sends it again.
-	isUnsupported bool
 }
 
 func newScheduledRun(period time.Duration, minGap *time.Duration) (*scheduledRun, error) {
@@ -42,9 +39,9 @@ func newScheduledRun(period time.Duration, minGap *time.Duration) (*scheduledRun
 	return run, nil
 }
 
-// field returns the schedule for an attempt that is sent now, or nil if there is none to send.
+// field returns the schedule for an attempt that is sent now, or nil if the call is not Every.
 func (r *scheduledRun) field() *schedule {
-	if r == nil || r.isUnsupported {
+	if r == nil {
 		return nil
 	}
 	return &schedule{
@@ -54,8 +51,8 @@ func (r *scheduledRun) field() *schedule {
 	}
 }
 
-// keep returns the retention period for a run that finishes now. Older servers and clients, which
-// do not support schedules, rely on it alone.
+// keep returns the retention period for a run that finishes now. The API prescribes this
+// formula, because a request without a schedule sees only the retention period.
 func (r *scheduledRun) keep() time.Duration {
 	return max(cmp.Or(r.minGap, r.period*5/6)-(now()-r.began), r.period/12, time.Second)
 }

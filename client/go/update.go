@@ -3,7 +3,6 @@ package raftlock
 import (
 	"cmp"
 	"context"
-	"net/http"
 	"time"
 )
 
@@ -12,8 +11,8 @@ import (
 // longer lease.
 //
 // Extend returns [ErrLost] if the lock is lost or revoked; a revoked lock remains usable until its
-// lease expires. After other errors, the lock is still held. Raising the TTL requires state machine
-// version 3.
+// lease expires. It returns [ErrInvalid] if the cluster grants less than ttl. After any error other
+// than ErrLost, the lock is still held.
 func (l *Lock) Extend(ctx context.Context, ttl time.Duration) error {
 	delay := l.leases[0].delay
 	if err := checkTTL(ttl, delay); err != nil {
@@ -30,7 +29,11 @@ func (l *Lock) Extend(ctx context.Context, ttl time.Duration) error {
 		case l.isRevoked():
 			return l.expiry(one)
 		case one.usable(a) < ttl:
-			return invalid("cannot extend %q to %v, got %v: this requires state machine version 3; upgrade the cluster", one.name, ttl, one.usable(a))
+			// A leader below state machine version 3 reports success, but ignores AtLeastMs.
+			return invalid(
+				"cannot extend %q to %v: the cluster granted only %v; check that `rules` in `raftlock status` is at least 3",
+				one.name, ttl, one.usable(a),
+			)
 		}
 		one.raiseTTL(ttl)
 		l.setTimer()
@@ -41,8 +44,7 @@ func (l *Lock) Extend(ctx context.Context, ttl time.Duration) error {
 // Annotate replaces all of the lock's metadata, which other clients see in [Holder]. Keys and
 // values may total 4 KiB.
 //
-// Annotate returns [ErrLost] if the lock is lost. After other errors, the lock is still held. It
-// requires state machine version 3.
+// Annotate returns [ErrLost] if the lock is lost. After other errors, the lock is still held.
 func (l *Lock) Annotate(ctx context.Context, metadata map[string]string) error {
 	if err := checkMetadata(metadata); err != nil {
 		return err
@@ -98,19 +100,6 @@ func (c *Client) update(ctx context.Context, method string, r request) (answer, 
 	defer e.close()
 	e.isUpdate = true
 	return e.run(pauseMax, func(conn *connection) (answer, error) {
-		a, err := e.ask(conn, e.attemptTimeout, r)
-		switch {
-		case isUnknownField(err, "atLeastMs"):
-			plain := r
-			plain.AtLeastMs = 0
-			return e.ask(conn, e.attemptTimeout, plain)
-		case method == "Annotate" &&
-			(refusal(err).Code == "unimplemented" || err == statusError(http.StatusNotFound)):
-			return a, &ServerError{
-				Code:    "invalid_argument",
-				Message: "updating metadata requires state machine version 3; upgrade the cluster",
-			}
-		}
-		return a, err
+		return e.ask(conn, e.attemptTimeout, r)
 	})
 }

@@ -2,7 +2,6 @@ package raftlock
 
 import (
 	"context"
-	"net/http"
 	"testing"
 	"time"
 )
@@ -45,19 +44,29 @@ func TestOnlyTheNewestResponseSetsTheDeadline(t *testing.T) {
 	want(t, l.end, 16*time.Second)
 }
 
-func TestOlderClustersRejectUpdatesAndKeepTheLock(t *testing.T) {
+// A leader below state machine version 3 responds like this: it ignores atLeastMs, and sends no
+// lease version.
+func TestExtendTrustsOnlyTheLeaseThatTheClusterGranted(t *testing.T) {
 	t.Parallel()
-	unknown := refuse("invalid_argument", "", "unrecognized field name 'atLeastMs' at line 1", "")
-	f := serve(t, script{
-		"Renew":    inTurn(unknown, say(grant(0, 30*time.Second))),
-		"Annotate": inTurn(status(http.StatusNotFound, ""), refuse("unimplemented", "", "", "")),
-	})
+	f := serve(t, script{"Renew": say(`{"success":true,"remainingMs":"30000"}`)})
 	lock := mustLock(t, connect(t, f))
-	for _, err := range []error{lock.Extend(t.Context(), time.Hour), lock.Annotate(t.Context(), nil), lock.Annotate(t.Context(), nil)} {
-		wantError(t, err, ErrInvalid, "state machine version 3")
-	}
-	want(t, [2]int64{next(t, f.seen["Renew"]).AtLeastMs, next(t, f.seen["Renew"]).AtLeastMs}, [2]int64{3_600_000, 0})
-	want(t, lock.Remaining() > 0 && lock.Remaining() <= 27*time.Second, true)
+
+	wantError(t, lock.Extend(t.Context(), time.Hour), ErrInvalid, "granted only 30s")
+	want(t, next(t, f.seen["Renew"]).AtLeastMs, 3_600_000)
+	wantError(t, lock.Check(), nil)
+	want(t, lock.Remaining() <= 27*time.Second, true)
+
+	wantError(t, lock.Extend(t.Context(), 10*time.Second), nil)
+}
+
+func TestRejectedUpdatesKeepTheLock(t *testing.T) {
+	t.Parallel()
+	rejection := refuse("invalid_argument", "", "because", "")
+	lock := mustLock(t, connect(t, serve(t, script{"Renew": rejection, "Annotate": rejection})))
+
+	wantError(t, lock.Extend(t.Context(), time.Hour), ErrInvalid, "because")
+	wantError(t, lock.Annotate(t.Context(), nil), ErrInvalid, "because")
+	wantError(t, lock.Check(), nil)
 	want(t, len(lock.client.cluster.errorsSince(1)), 0)
 }
 

@@ -72,25 +72,15 @@ func TestLongRunsKeepATwelfthOfThePeriodOrASecond(t *testing.T) {
 	}
 }
 
-func TestEveryFallsBackOnlyForOneCallAndOneError(t *testing.T) {
+func TestEveryKeepsFiveSixthsOfThePeriodByDefault(t *testing.T) {
 	t.Parallel()
-	unknown := refuse("invalid_argument", "", "the body is not the JSON of a LockRequest: unrecognized field name 'schedule' at line 1 column 9", "")
-	other := refuse("invalid_argument", "", "schedule: can only be used with a single, exclusive lock", "")
-	f := serve(t, script{"Lock": inTurn(unknown, say(`{"queued":true}`), say(granted), other)})
-	client := connect(t, f)
-	_, err := client.Every(t.Context(), "a", time.Hour, noWork)
+	f := serve(t, nil)
+	_, err := connect(t, f).Every(t.Context(), "a", time.Hour, noWork)
 	wantError(t, err, nil)
-	first := next(t, f.seen["Lock"])
-	for range 2 {
-		retry := next(t, f.seen["Lock"])
-		want(t, [2]any{retry.ID, retry.Schedule == nil}, [2]any{first.ID, true})
-	}
+	want(t, next(t, f.seen["Lock"]).MarksDone, true)
+
 	keep := next(t, f.seen["Unlock"]).KeepMs
 	want(t, keep > 2_900_000 && keep <= 3_000_000, true)
-	_, err = client.Every(t.Context(), "a", time.Hour, noWork, Wait(0))
-	wantError(t, err, ErrInvalid, "exclusive")
-	want(t, next(t, f.seen["Lock"]).Schedule != nil, true)
-	want(t, len(f.seen["Lock"]), 0)
 }
 
 func TestEveryReportsASkipAndRejectsInvalidValues(t *testing.T) {
