@@ -182,10 +182,10 @@ export interface HeldLock extends Lock {
   /**
    * Raises the lease and its TTL to at least `ttl`. Never shortens either, and does not move `maxHold`. Retries until the lease expires.
    * After an error other than `LockLost`, the lock is still held. A revoked lock cannot be extended, but keeps the rest of its lease.
-   * Raising the TTL requires state machine version 3; on older clusters this rejects with `InvalidArgument`. Resolves to this lock.
+   * Rejects with `InvalidArgument` if the cluster grants less than `ttl`. Resolves to this lock.
    */
   extend(ttl: number): Promise<HeldLock>;
-  /** Replaces the metadata. Retries like `extend`, and also requires state machine version 3. */
+  /** Replaces the metadata. Retries like `extend`. */
   annotate(metadata: Record<string, string>): Promise<void>;
   /**
    * Marks a single, exclusive lock done for the retention period `keep` instead of releasing it. Rejects with `MayRunAgain` unless the
@@ -293,7 +293,7 @@ export interface LockClient {
 
   /**
    * Like `watch`, for every lock whose name starts with `prefix`. A lock that becomes free is yielded once, with no holders, even if that
-   * happened during a reconnect. Throws on servers that cannot stream a watch over JSON.
+   * happened during a reconnect.
    */
   watchAll(prefix?: string, options?: { signal?: AbortSignal }): AsyncGenerator<LockInfo, void, void>;
 

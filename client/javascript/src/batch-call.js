@@ -22,7 +22,7 @@ const HUNG_UP = unavailable("connection closed by the server");
  * @property {(count: number) => void} answered Called with the number of operations that are no
  *   longer pending in this call.
  * @property {() => void} ended Called once, when no caller is waiting for a result any more.
- * @property {() => void} unsupported Called if the server, or a proxy, does not support Batch.
+ * @property {() => void} unsupported Called if a proxy blocks Batch.
  * @property {(operation: Operation) => void} resend Resends an unexecuted operation as a unary
  *   call.
  */

@@ -25,8 +25,8 @@ const FRESH_MAX = 2;
  */
 const LEASE_CALLS_MAX = 32;
 /**
- * How long a connection is used without Batch after a rejection. A proxy may be reconfigured, or
- * its backend upgraded.
+ * How long a connection is used without Batch after a proxy has blocked it. The proxy may be
+ * reconfigured.
  */
 const REFUSAL_MEMORY = 60_000;
 const CANCELED = unavailable("timed out waiting for a response");
@@ -77,11 +77,7 @@ class Batcher {
    * @returns {Attempt}
    */
   send(route, request, onOrphan) {
-    // An operation in a Batch cannot be canceled on its own, so a wait may join one only if it uses
-    // long polling.
-    if ((request.waitMs && !request.answerMs) || this.#isRefused) {
-      return this.#transport.sendUnary(route, request);
-    }
+    if (this.#isRefused) return this.#transport.sendUnary(route, request);
     const operation = new Operation(
       route,
       request,

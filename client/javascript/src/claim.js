@@ -4,11 +4,11 @@
 const { randomUUID } = require("./builtins.js").crypto;
 const { now } = require("./clock.js");
 const { CALL_TIMEOUT, PAUSE_MAX, TRIES_MAX } = require("./cluster.js");
-const { InvalidArgument, Unavailable } = require("./errors.js");
+const { Unavailable } = require("./errors.js");
 const { LateAttempts } = require("./late.js");
 const { timing } = require("./timing.js");
 const { within } = require("./waiting.js");
-const { NEEDS_VERSION_3, refusalOf } = require("./wire.js");
+const { refusalOf } = require("./wire.js");
 
 /**
  * The long-poll interval. A server responds to a waiter after this long, and keeps its queue
@@ -26,7 +26,7 @@ class Claim {
   token = 0n;
   /** The send time of the request that started the newest lease. */
   since = -Infinity;
-  /** The version of the newest lease. Always 0 before state machine version 3. */
+  /** The version of the newest lease, or 0 if it has none. */
   #version = 0n;
   /** The newest lease as the servers granted it, without the lock delay. */
   #granted;
@@ -36,10 +36,7 @@ class Claim {
   #cluster;
   #fields;
   #scheduled;
-  /**
-   * Whether the request declares that the lock will be marked done. Cleared if a server rejects the
-   * field.
-   */
+  /** Whether the request declares that the lock will be marked done. */
   #marksDone;
   #key;
   /** Whether the cluster may have a grant or a queue position for this request ID. */
@@ -150,7 +147,6 @@ class Claim {
           method: "Lock",
           late,
           prepare: (server) => this.#longPoll(server, waitEnd),
-          adapt: (request, failure) => this.#adapt(request, failure),
           // A running wait must keep its queue position. After a denial, `abandon` releases
           // whatever a later attempt has acquired.
           settles: (it) => it.answer.done || (it.answer.queued ? it.sent : now()) >= (waitEnd ?? 0),
@@ -186,26 +182,11 @@ class Claim {
     }
   }
 
-  /**
-   * Whether to retry a Lock request without a field that an older server has rejected.
-   * @param {object} request
-   * @param {import("./wire.js").Failure} failure
-   */
-  #adapt(request, failure) {
-    if ("marksDone" in request && failure.message.includes("unrecognized field name 'marksDone'")) {
-      this.#marksDone = false;
-      return true;
-    }
-    return this.#scheduled?.adapt(request, failure) ?? false;
-  }
-
   /** @param {Bounds & { isUnary?: boolean }} call */
   async renew(call) {
     // The request has no TTL, which would be rejected if the `ttl_ms_max` limit has been lowered
     // since the grant.
-    return this.#record(
-      await this.#callAsHolder({ ...call, method: "Renew", isPersistent: true }, () => ({})),
-    );
+    return this.#record(await this.#callAsHolder({ ...call, method: "Renew", isPersistent: true }));
   }
 
   /**
@@ -215,20 +196,9 @@ class Claim {
    * @param {Bounds} bounds
    */
   async extend(ttl, bounds) {
-    let isKnown = true;
-    /** @type {import("./cluster.js").Call["adapt"]} */
-    const adapt = (request, { code, message }) => {
-      const isUnknown =
-        "atLeastMs" in request &&
-        code === "invalid_argument" &&
-        message.includes("unrecognized field name");
-      isKnown &&= !isUnknown;
-      return isUnknown;
-    };
-    const fields = () => (isKnown ? { atLeastMs: ttl + this.#lockDelay } : {});
     const outcome = await this.#callAsHolder(
-      { ...bounds, method: "Renew", isUnary: true, adapt },
-      fields,
+      { ...bounds, method: "Renew", isUnary: true },
+      { atLeastMs: ttl + this.#lockDelay },
     );
     if (outcome.answer.success && this.usable(outcome.answer) >= ttl) {
       this.ttl = Math.max(this.ttl, ttl);
@@ -238,8 +208,8 @@ class Claim {
 
   /**
    * Makes the lease expire after its lock delay. The fencing token and the lease version keep a
-   * late request from shortening another lease. If the call fails, or the cluster has no lease
-   * versions, the lease runs for its full length. Never rejects.
+   * late request from shortening another lease. If the call fails, or the lease has no version to
+   * send, the lease runs for its full length. Never rejects.
    */
   async shortenToDelay() {
     const [ttlMs, until] = [Math.max(this.#lockDelay, TTL_MIN), now() + CALL_TIMEOUT];
@@ -247,7 +217,7 @@ class Claim {
     // version.
     for (let attempt = 0; attempt < 2 && this.#version; attempt++) {
       const fields = { ttlMs, leaseVersion: String(this.#version) };
-      const outcome = await this.#callAsHolder({ method: "Renew", until }, () => fields).catch(
+      const outcome = await this.#callAsHolder({ method: "Renew", until }, fields).catch(
         () => undefined,
       );
       if (!outcome?.answer.success || Number(outcome.answer.remainingMs) <= ttlMs) return;
@@ -261,22 +231,12 @@ class Claim {
    */
   async annotate(metadata, bounds) {
     const sequence = ++this.#sequence;
-    try {
-      return await this.#callAsHolder({ ...bounds, method: "Annotate" }, () => ({
-        metadata,
-        sequence,
-      }));
-    } catch (error) {
-      if (refusalOf(error).code !== "unimplemented") throw error;
-      throw new InvalidArgument(`cannot update the metadata of ${this.name}: ${NEEDS_VERSION_3}`, {
-        cause: refusalOf(error),
-      });
-    }
+    return this.#callAsHolder({ ...bounds, method: "Annotate" }, { metadata, sequence });
   }
 
   /**
    * @param {Omit<import("./cluster.js").Call, "prepare">} call
-   * @param {() => object} fields
+   * @param {object} [fields]
    */
   #callAsHolder(call, fields) {
     const key = {
@@ -293,7 +253,7 @@ class Claim {
     return this.#cluster.call({
       ...call,
       pauseMax,
-      prepare: () => ({ request: { ...key, ...fields() }, limit }),
+      prepare: () => ({ request: { ...key, ...fields }, limit }),
     });
   }
 
@@ -389,9 +349,6 @@ class Claim {
     if (waitEnd === undefined) return { request };
     // Never send 0, which would leave the waiter from an earlier poll in the queue.
     request.waitMs = Math.max(1, Math.min(server.waitMax, Math.ceil(waitEnd - now())));
-    if (now() < server.refusesLongPollUntil) {
-      return { request, limit: request.waitMs + timing.attemptTimeout };
-    }
     // The next poll must arrive before the wait expires.
     request.answerMs = Math.min(LONG_POLL_INTERVAL, Math.floor(server.waitMax / 2));
     return { request, limit: Math.min(request.waitMs, LONG_POLL_INTERVAL) + timing.attemptTimeout };

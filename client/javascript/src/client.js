@@ -24,7 +24,7 @@ const {
 const { asker, get, holds, list } = require("./queries.js");
 const { Releases } = require("./releases.js");
 const { Gate, either, unlessAborted, within } = require("./waiting.js");
-const { watch } = require("./watch.js");
+const { streamStates, watch } = require("./watch.js");
 
 /**
  * The maximum number of acquisitions that start concurrently. Thousands would time out together and
@@ -56,6 +56,7 @@ class Client {
   #releases;
   #defaults;
   #reporter;
+  #states;
   #closed = new AbortController();
   #starts = new Gate(STARTS_MAX);
   /** @type {Set<Hold>} */
@@ -68,12 +69,15 @@ class Client {
    * @param {import("../types.js").ClientOptions} [options]
    * @param {(context: import("./cluster.js").Context) => Cluster} [connect] Not public: the stub
    *   replaces the cluster.
+   * @param {typeof streamStates} [states] Not public: the stub replaces the source of a watch.
    */
   constructor(
     endpoints,
     options = {},
     connect = (context) => new Cluster(clientSettings(endpoints, options), context),
+    states = streamStates,
   ) {
+    this.#states = states;
     this.#defaults = clientDefaults(options);
     this.#reporter = new Reporter(options);
     this.#cluster = connect({
@@ -376,7 +380,7 @@ class Client {
     this.#closed.signal.throwIfAborted();
     const { signal, detach } = either(this.#closed.signal, options.signal);
     try {
-      yield* watch(this.#cluster, target, signal);
+      yield* watch(this.#cluster, target, signal, this.#states);
     } catch (error) {
       if (error !== this.#closed.signal.reason) throw error;
     } finally {

@@ -3,7 +3,7 @@
 const { now } = require("./clock.js");
 const { InvalidArgument, LockLost } = require("./errors.js");
 const { timing } = require("./timing.js");
-const { NEEDS_VERSION_3, toRevocation } = require("./wire.js");
+const { toRevocation } = require("./wire.js");
 
 // A renewal takes up to three turns of the event loop. So if the application blocks the loop with
 // long synchronous steps, a lease renews early at every opportunity, and saves a turn by not
@@ -91,9 +91,14 @@ class Lease {
         reason: "revoked",
       });
     }
-    if (outcome?.answer.success && this.claim.usable(outcome.answer) < ttl) {
+    if (!outcome?.answer.success) return;
+
+    // A leader below state machine version 3 reports success, but ignores `atLeastMs`.
+    const granted = this.claim.usable(outcome.answer);
+    if (granted < ttl) {
       throw new InvalidArgument(
-        `cannot extend ${this.claim.name} to ${ttl} ms: ${NEEDS_VERSION_3}`,
+        `cannot extend ${this.claim.name} to ${ttl} ms: the cluster granted only ${granted} ms; ` +
+          "check that `rules` in `raftlock status` is at least 3",
       );
     }
   }

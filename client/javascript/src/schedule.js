@@ -2,17 +2,10 @@
 "use strict";
 const { now } = require("./clock.js");
 
-/** The error with which servers without periodic jobs reject the `schedule` field. */
-const UNKNOWN_FIELD = "unrecognized field name 'schedule'";
-
 class ScheduledRun {
   #period;
   #minGap;
   #began = now();
-  /**
-   * Whether a server has rejected the `schedule` field. The next call of `every` sends it again.
-   */
-  #isUnsupported = false;
 
   /**
    * @param {number} period
@@ -25,7 +18,6 @@ class ScheduledRun {
 
   /** The fields for an attempt that is sent now. */
   fields() {
-    if (this.#isUnsupported) return {};
     return {
       schedule: {
         periodMs: this.#period,
@@ -33,18 +25,6 @@ class ScheduledRun {
         elapsedMs: Math.floor(now() - this.#began),
       },
     };
-  }
-
-  /**
-   * Whether the request should be retried without its schedule.
-   * @param {object} request
-   * @param {import("./wire.js").Failure} failure
-   */
-  adapt(request, { code, message }) {
-    const isUnknown =
-      "schedule" in request && code === "invalid_argument" && message.includes(UNKNOWN_FIELD);
-    this.#isUnsupported ||= isUnknown;
-    return isUnknown;
   }
 
   /**
@@ -57,8 +37,8 @@ class ScheduledRun {
   }
 
   /**
-   * The retention period for a run that finishes now. Older servers and clients, which do not
-   * support schedules, rely on it alone.
+   * The retention period for a run that finishes now. The API prescribes this formula, because a
+   * request without a schedule sees only the retention period.
    */
   keep() {
     const rest = (this.#minGap ?? (this.#period * 5) / 6) - (now() - this.#began);

@@ -21,11 +21,6 @@ const {
  * for 25,000 locks of the default TTL.
  */
 const LEASE_CALLS_MAX = 256;
-/**
- * How long to avoid long polling after a server has rejected `answerMs`. The server may be upgraded
- * meanwhile.
- */
-const REFUSAL_MEMORY = 60_000;
 /** Created once, because every stream closes and capturing a stack trace is slow. */
 const HUNG_UP = new Error("connection closed by the server");
 
@@ -56,8 +51,6 @@ class Server {
   /** @type {string | undefined} The cluster ID that the server reported in the last attempt. */
   reportedId;
   failedAt = -Infinity;
-  /** Until this time, requests to this server do not use long polling (`answerMs`). */
-  refusesLongPollUntil = 0;
   /**
    * The longest wait that the server accepts: the cluster's `wait_ms_max` limit, which an operator
    * can lower.
@@ -181,22 +174,17 @@ class Server {
   }
 
   /**
-   * Adapts later requests to a limitation that the server reported in an error. Returns false if a
-   * changed request would not help.
+   * Lowers `waitMax` if the server has rejected a wait as too long. Returns false if a shorter wait
+   * would not help.
    * @param {import("./wire.js").Message} request
    * @param {import("./wire.js").Failure} failure
    */
   adapt(request, { code, message }) {
     if (code !== "invalid_argument") return false;
     const allowed = Number(/wait_ms.* at most (\d+) /.exec(message)?.[1]);
-    if (allowed > 0 && allowed < request.waitMs) {
-      this.waitMax = allowed;
-    } else if ("answerMs" in request && message.includes("answerMs")) {
-      this.refusesLongPollUntil = now() + REFUSAL_MEMORY;
-    } else {
-      return false;
-    }
-    return true;
+    const isLower = allowed > 0 && allowed < request.waitMs;
+    if (isLower) this.waitMax = allowed;
+    return isLower;
   }
 
   retire() {
@@ -269,13 +257,6 @@ function read(stream, method) {
       const cluster = headers["raftlock-cluster-id"]?.toString();
       if (status === 200 && method === "Watch") {
         resolve({ cluster, lines: stream });
-        return;
-      }
-      if (status === 404 && method === "Annotate") {
-        resolve({
-          cluster,
-          failure: { code: "unimplemented", message: "the server does not know Annotate" },
-        });
         return;
       }
       let text = "";

@@ -5,11 +5,13 @@ const { Client } = require("./client.js");
 const { now } = require("./clock.js");
 const { Cluster } = require("./cluster.js");
 const { NotAcquired, RaftLockError } = require("./errors.js");
-const { unlessAborted } = require("./waiting.js");
+const { asker, get } = require("./queries.js");
+const { unlessAborted, within } = require("./waiting.js");
 
 /** `remainingMs` is longer than any lease, so the client uses its own TTL. */
 const SUCCESS = { success: true, remainingMs: Number.MAX_SAFE_INTEGER };
 const OWNER = "stub";
+const POLL_INTERVAL = 1000;
 
 /** @typedef {import("./wire.js").Message} Message */
 
@@ -20,7 +22,7 @@ class StubClient extends Client {
   constructor(options = {}) {
     /** @type {StubCluster[]} */
     const created = [];
-    super(undefined, options, (context) => (created[0] = new StubCluster(context)));
+    super(undefined, options, (context) => (created[0] = new StubCluster(context)), pollStates);
     [this.#cluster] = created;
   }
 
@@ -79,10 +81,8 @@ class StubCluster extends Cluster {
    */
   async call(call) {
     call.signal?.throwIfAborted();
-    const answer = await this.#answer(
-      call,
-      call.prepare({ waitMax: Infinity, refusesLongPollUntil: 0 }).request,
-    );
+    const { request } = call.prepare({ waitMax: Infinity });
+    const answer = await this.#answer(call, request);
     return /** @type {import("./server.js").Outcome} */ ({ answer, sent: now() });
   }
 
@@ -124,14 +124,27 @@ class StubCluster extends Cluster {
             .map((all) => ({ ...all[0], holderCount: all.length })),
         };
       }
-      case "Watch":
-        if (prefix !== undefined) {
-          throw new RaftLockError("the stub does not support watchAll: use startServer");
-        }
-        return {}; // without a stream, the client polls
       default:
         return SUCCESS;
     }
+  }
+}
+
+/**
+ * The stub has no Watch stream, so its watches poll.
+ * @param {Cluster} cluster
+ * @param {import("./watch.js").Target} target
+ * @param {{ signal: AbortSignal }} consumer
+ */
+async function* pollStates(cluster, target, { signal }) {
+  if ("prefix" in target) {
+    throw new RaftLockError("the stub does not support watchAll: use startServer");
+  }
+
+  const ask = asker(cluster, signal, () => Infinity);
+  for (;;) {
+    yield await get(ask, target.resourceId);
+    await within(POLL_INTERVAL, signal);
   }
 }
 

@@ -3,18 +3,9 @@
 const { isDeepStrictEqual } = require("./builtins.js").util;
 const { now } = require("./clock.js");
 const { PAUSE_MAX } = require("./cluster.js");
-const { RaftLockError } = require("./errors.js");
-const { asker, get } = require("./queries.js");
 const { backoff, within } = require("./waiting.js");
 const { WatchStream } = require("./watch-stream.js");
-const { isFree, isRetryable, refusalOf, toError } = require("./wire.js");
-
-/**
- * The polling interval for a server without Watch. After `POLLS` polls, Watch is tried again, in
- * case the server was upgraded.
- */
-const POLL_INTERVAL = 1000;
-const POLLS = 60;
+const { isFree, isRetryable, toError } = require("./wire.js");
 
 /** @typedef {import("./cluster.js").Cluster} Cluster */
 /** @typedef {{ resourceId: string } | { prefix: string }} Target */
@@ -25,8 +16,9 @@ const POLLS = 60;
  * @param {Cluster} cluster
  * @param {Target} target
  * @param {AbortSignal} signal
+ * @param {typeof streamStates} states The source of the states.
  */
-async function* watch(cluster, target, signal) {
+async function* watch(cluster, target, signal, states) {
   /**
    * What the consumer last saw. A prefix watch forgets free locks, which bounds its memory.
    * @type {Map<string, unknown>}
@@ -51,34 +43,22 @@ async function* watch(cluster, target, signal) {
 }
 
 /**
+ * Yields the states that the servers stream, and reconnects whenever a stream closes.
  * @param {Cluster} cluster
  * @param {Target} request
  * @param {{ signal: AbortSignal, known: Map<string, unknown> | undefined }} consumer
  */
-async function* states(cluster, request, { signal, known }) {
+async function* streamStates(cluster, request, { signal, known }) {
   let seen = { cluster: cluster.id, revision: 0n };
   for (let round = 1; ; round++) {
-    const opened = await cluster
-      .call({ signal, until: Infinity, method: "Watch", prepare: () => ({ request }) })
-      .catch((error) => {
-        if (refusalOf(error).code !== "unimplemented") throw error;
-      });
-    if (!opened?.lines) {
-      if ("prefix" in request) {
-        throw new RaftLockError(
-          "this server cannot stream a prefix watch: upgrade the servers, or poll with list",
-        );
-      }
-      for (let poll = 0; poll < POLLS; poll++) {
-        yield await get(
-          asker(cluster, signal, () => Infinity),
-          request.resourceId,
-        );
-        await within(POLL_INTERVAL, signal);
-      }
-      continue;
-    }
-    const stream = new WatchStream(opened.lines, {
+    const opened = await cluster.call({
+      signal,
+      until: Infinity,
+      method: "Watch",
+      prepare: () => ({ request }),
+    });
+    const lines = /** @type {import("node:http2").ClientHttp2Stream} */ (opened.lines);
+    const stream = new WatchStream(lines, {
       signal,
       known,
       revision: opened.cluster === seen.cluster ? seen.revision : 0n,
@@ -100,4 +80,4 @@ async function* states(cluster, request, { signal, known }) {
   }
 }
 
-module.exports = { watch };
+module.exports = { streamStates, watch };

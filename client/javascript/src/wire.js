@@ -12,8 +12,6 @@ const MESSAGE_MAX = 4 << 20;
 /** A hint for unrecognized responses, because the peer and metrics ports speak HTTP too. */
 const PORT_HINT =
   "check that this is the client port (50051 by default) and that any proxy has a healthy backend";
-const NEEDS_VERSION_3 =
-  "the cluster needs state machine version 3 (`rules` in `raftlock status`); the lock is still held";
 /** Caps the retry delay that a server asks for, because a queue position is kept for only 10 s. */
 const RETRY_DELAY_MAX = 5000;
 /** The failure of an attempt or a probe that has timed out. */
@@ -125,15 +123,11 @@ function refusalOf(error) {
 }
 
 /**
- * @param {Message} answer A Renew response or a holder. Older servers report the revoker and the
- *   reason only in the message text.
+ * @param {Message} answer A Renew response or a holder.
  * @returns {import("../types.js").Revocation}
  */
-function toRevocation({ revokedBy, revokedReason = "", message }) {
-  if (revokedBy) return { by: revokedBy, reason: revokedReason };
-  const [, by = "", reason = ""] =
-    /revoked by (.*?)(?:: (.*))?; your hold ends in \d+ ms$/s.exec(message) ?? [];
-  return { by, reason };
+function toRevocation({ revokedBy = "", revokedReason = "" }) {
+  return { by: revokedBy, reason: revokedReason };
 }
 
 /**
@@ -206,7 +200,6 @@ function isFree({ holders, waiterCount }) {
 
 module.exports = {
   MESSAGE_MAX,
-  NEEDS_VERSION_3,
   PORT_HINT,
   SILENCE,
   fromBatchError,

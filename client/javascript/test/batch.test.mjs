@@ -138,14 +138,6 @@ describe("batches", TOGETHER, () => {
     assert.ok(!isUnary(calls.Lock[3]));
   });
 
-  it("sends a wait without answerMs as a unary call", async (t) => {
-    const { client, calls } = await fake(t, {
-      Lock: ({ answerMs }) => answerMs && { code: "invalid_argument", message: "answerMs" },
-    });
-    await client.lock("a");
-    assert.deepEqual(calls.Lock.map(isUnary), [false, true]);
-  });
-
   it("lets no parked wait delay other operations", async (t) => {
     const { client, calls, called } = await fake(t, {
       Lock: ({ resourceId }) => (resourceId === "free" ? GRANT : NEVER),

@@ -20,7 +20,6 @@ import {
   refusal,
 } from "./fake.mjs";
 
-const NO_LONG_POLL = { code: "invalid_argument", message: "unrecognized field name 'answerMs'" };
 const state = (/** @type {number} */ queueLength, remainingMs = "9") => ({
   queueLength,
   holders: [{ fencingToken: "1", remainingMs }],
@@ -62,16 +61,6 @@ describe("calls", TOGETHER, () => {
     );
   });
 
-  it("remembers a refusal of answerMs", async (t) => {
-    const { client, calls } = await fake(t, { Lock: ({ answerMs }) => answerMs && NO_LONG_POLL });
-    await client.lock("a");
-    await client.lock("b");
-    assert.deepEqual(
-      calls.Lock.map(({ answerMs }) => answerMs),
-      [3000, undefined, undefined],
-    );
-  });
-
   it("keeps to a lowered limit of waits", async (t) => {
     const tooLong = {
       code: "invalid_argument",
@@ -92,18 +81,18 @@ describe("calls", TOGETHER, () => {
     );
   });
 
-  it("moves a wait without long polling off a frozen server", async (t) => {
-    const old = await fake(t, { Lock: ({ answerMs }) => (answerMs ? NO_LONG_POLL : NEVER) });
+  it("moves a wait off a server that freezes under it", async (t) => {
+    const first = await fake(t, { Lock: () => NEVER });
     const endpoint = await listen(
       createServer((near) => {
-        const far = connect(Number(old.endpoint.split(":")[1]), "127.0.0.1").unref();
+        const far = connect(Number(first.endpoint.split(":")[1]), "127.0.0.1").unref();
         near.pipe(far).pipe(near);
-        old.called("Lock", 2).then(() => far.unpipe());
+        first.called("Lock").then(() => far.unpipe());
       }),
     );
     const next = await fake(t);
     await clientOf(t, { endpoint }, next).lock("a");
-    assert.equal(next.calls.Lock[0].requestId, old.calls.Lock[1].requestId);
+    assert.equal(next.calls.Lock[0].requestId, first.calls.Lock[0].requestId);
   });
 
   it("takes a cancelled wait back before close returns", async (t) => {
@@ -229,10 +218,9 @@ describe("calls", TOGETHER, () => {
     await assert.rejects(watch.next(), PermissionDenied);
   });
 
-  it("polls a server without Watch, until close", async (t) => {
+  it("finishes a watch when the client is closed", async (t) => {
     const { client } = await fake(t, {
-      Watch: () => refusal("unimplemented"),
-      GetLock: (_, count) => state(count < 3 ? 0 : 1),
+      Watch: (_, count) => [{ locks: [state(count < 3 ? 0 : 1)] }, { error: refusal("aborted") }],
     });
     const seen = [];
     for await (const { waiterCount } of client.watch("a")) {

@@ -24,7 +24,6 @@ const renewed = (/** @type {number} */ remainingMs, leaseVersion = 0) => ({
   remainingMs,
   leaseVersion,
 });
-const needsVersion3 = { name: "InvalidArgument", message: /state machine version 3/ };
 
 describe("extend", TOGETHER, () => {
   it("sends one conditional renewal for each name, and never shortens", async (t) => {
@@ -41,18 +40,25 @@ describe("extend", TOGETHER, () => {
     assert.match(headers[":path"], /Renew$/);
   });
 
-  it("fails on an old cluster or a rejection, and keeps the lock", async (t) => {
-    const unknown = { code: "invalid_argument", message: "unrecognized field name 'atLeastMs'" };
-    const { client, calls } = await fake(t, {
-      Renew: (_, count) => [unknown, renewed(30_000), refusal("resource_exhausted")][count - 1],
-    });
+  it("trusts only the lease that the cluster granted", async (t) => {
+    // A leader below state machine version 3 ignores `atLeastMs`, and sends no lease version.
+    const { client, calls } = await fake(t, { Renew: () => renewed(30_000) });
     const lock = await client.lock("a");
-    await assert.rejects(lock.extend(HOUR), needsVersion3);
+
+    await assert.rejects(lock.extend(HOUR), {
+      name: "InvalidArgument",
+      message: /granted only 30000 ms/,
+    });
+    assert.equal(calls.Renew[0].atLeastMs, HOUR);
+    assert.ok(lock.remaining() > 0 && lock.remaining() <= 27_000);
+
+    await lock.extend(10_000);
+  });
+
+  it("keeps the lock after a rejection", async (t) => {
+    const { client } = await fake(t, { Renew: () => refusal("resource_exhausted") });
+    const lock = await client.lock("a");
     await assert.rejects(lock.extend(HOUR), LimitReached);
-    assert.deepEqual(
-      calls.Renew.map(({ atLeastMs }) => atLeastMs),
-      [HOUR, undefined, HOUR],
-    );
     assert.ok(lock.remaining() > 0 && lock.remaining() <= 27_000);
   });
 
@@ -92,11 +98,11 @@ describe("extend", TOGETHER, () => {
 
 describe("annotate, finish and releaseOrThrow", TOGETHER, () => {
   it("numbers updates, repeats the number in a retry, and reports a loss", async (t) => {
-    const answers = [refusal("unavailable"), GRANT, refusal("unimplemented"), GONE];
+    const answers = [refusal("unavailable"), GRANT, refusal("invalid_argument"), GONE];
     const { client, calls } = await fake(t, { Annotate: (_, count) => answers[count - 1] });
     const lock = await client.lock("a");
     await lock.annotate({ step: "1" });
-    await assert.rejects(lock.annotate({}), needsVersion3);
+    await assert.rejects(lock.annotate({}), InvalidArgument);
     lock.check();
     await assert.rejects(lock.annotate({}), lost("not_holder"));
     assert.deepEqual(

@@ -27,7 +27,7 @@ export const GONE = { success: false, message: "it is free" };
 export const HANG_UP = {};
 /** A Batch script returns this if the test writes the response to the stream itself. */
 export const RAW = {};
-/** The response of an older server that does not support Batch. */
+/** The response of a proxy that blocks Batch. */
 export const NO_BATCH = { status: 404, body: { code: "unimplemented", message: "no such method" } };
 /** Test options. The tests in a file mostly wait, so they run concurrently. */
 export const TOGETHER = { concurrency: true, timeout: LONG };

@@ -1,9 +1,9 @@
-// `once`, `every` and `lead`, with a client that closes, and with servers that are old or out of capacity.
+// `once`, `every` and `lead`, with a client that closes, and with servers that are out of capacity.
 import assert from "node:assert/strict";
 import { describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { ClientClosed, InvalidArgument, LimitReached, MayRunAgain } from "raftlock";
-import { GRANT, TOGETHER, fake, observed, refusal } from "./fake.mjs";
+import { ClientClosed, LimitReached, MayRunAgain } from "raftlock";
+import { TOGETHER, fake, observed, refusal } from "./fake.mjs";
 
 const HOUR = 3_600_000;
 const noWork = () => {};
@@ -75,29 +75,11 @@ describe("every", TOGETHER, () => {
     );
   });
 
-  it("falls back only for one call and one error", async (t) => {
-    const answers = [
-      {
-        code: "invalid_argument",
-        message:
-          "the body is not the JSON of a LockRequest: unrecognized field name 'schedule' at line 1",
-      },
-      { queued: true },
-      GRANT,
-      {
-        code: "invalid_argument",
-        message: "schedule: can only be used with a single, exclusive lock",
-      },
-    ];
-    const { client, calls } = await fake(t, { Lock: (_, count) => answers[count - 1] });
+  it("keeps five sixths of the period by default", async (t) => {
+    const { client, calls } = await fake(t);
     assert.equal(await client.every("a", { period: HOUR }, noWork), true);
-    assert.equal(new Set(calls.Lock.map(({ requestId }) => requestId)).size, 1);
+    assert.equal(calls.Lock[0].marksDone, true);
     assert.ok(calls.Unlock[0].keepMs > 2_900_000 && calls.Unlock[0].keepMs <= 3_000_000);
-    await assert.rejects(client.every("a", { period: HOUR }, noWork), InvalidArgument);
-    assert.deepEqual(
-      calls.Lock.map((call) => "schedule" in call),
-      [true, false, false, true],
-    );
   });
 
   it("warns of a skip after half a period, also without a logger", async (t) => {

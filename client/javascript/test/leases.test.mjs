@@ -83,22 +83,16 @@ describe("leases", TOGETHER, () => {
     assert.notEqual(calls.Lock[1].requestId, calls.Lock[0].requestId);
   });
 
-  const inWords = {
-    message: "Lock not renewed: revoked by host:7: stuck: again; your hold ends in 99000 ms",
-  };
-  for (const answer of [inWords, { revokedBy: "host:7", revokedReason: "stuck: again" }]) {
-    it(`tells a revocation from ${Object.keys(answer)[0]}, which makes no lease longer`, async (t) => {
-      const { client } = await fake(t, { Renew: () => ({ ...answer, remainingMs: "99000" }) });
-      /** @type {unknown[]} */
-      const told = [];
-      const lock = await client.lock("a", {
-        ttl,
-        onRevoked: (revocation) => told.push(revocation),
-      });
-      assert.match((await aborted(lock.signal)).message, /revoked by host:7/);
-      assert.deepEqual(told, [{ by: "host:7", reason: "stuck: again" }]);
+  it("reports a revocation, which makes no lease longer", async (t) => {
+    const { client } = await fake(t, {
+      Renew: () => ({ revokedBy: "host:7", revokedReason: "stuck: again", remainingMs: "99000" }),
     });
-  }
+    /** @type {unknown[]} */
+    const told = [];
+    const lock = await client.lock("a", { ttl, onRevoked: (revocation) => told.push(revocation) });
+    assert.match((await aborted(lock.signal)).message, /revoked by host:7/);
+    assert.deepEqual(told, [{ by: "host:7", reason: "stuck: again" }]);
+  });
 
   it("releases once, and ends the lock first", async (t) => {
     const { client, calls } = await fake(t);

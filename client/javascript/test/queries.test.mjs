@@ -95,11 +95,4 @@ describe("queries", TOGETHER, () => {
       "b=1",
     ]);
   });
-
-  it("says that an old server cannot watch a prefix", async (t) => {
-    await assert.rejects(
-      (await fake(t, { Watch: () => refusal("unimplemented") })).client.watchAll("a").next(),
-      /upgrade/,
-    );
-  });
 });

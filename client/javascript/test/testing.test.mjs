@@ -37,6 +37,18 @@ describe("the stub", TOGETHER, () => {
     assert.equal(await waiting, "ran");
   });
 
+  it("watches one lock until it is closed, but no prefix", async () => {
+    const stub = new StubClient();
+    await assert.rejects(stub.watchAll().next(), /use startServer/);
+
+    const watch = stub.watch("a");
+    assert.equal((await watch.next()).value?.holderCount, 0);
+    await stub.lock("a");
+    assert.equal((await watch.next()).value?.holderCount, 1);
+    await stub.close();
+    assert.equal((await watch.next()).done, true);
+  });
+
   it("elects a leader again, with a higher fencing token", async () => {
     const stub = new StubClient();
     assert.equal(
