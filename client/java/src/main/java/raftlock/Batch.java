@@ -18,7 +18,7 @@ import java.util.concurrent.Future;
  * held while calling an operation.
  */
 final class Batch implements Runnable {
-    /** How long a server without Batch gets unary calls. It may be upgraded meanwhile. */
+    /** How long to use unary calls behind a proxy that blocks Batch. It may be reconfigured. */
     private static final long FALLBACK_TIME = 60_000;
 
     /**
@@ -184,8 +184,7 @@ final class Batch implements Runnable {
     }
 
     /**
-     * Whether unary calls may succeed where this call failed. Remembers a server or proxy that does
-     * not offer Batch.
+     * Whether unary calls may succeed where this call failed. Remembers a proxy that blocks Batch.
      */
     private boolean needsUnaryCalls(int status, Failure failure) {
         boolean isFromProxy = failure.code.equals(Failure.SILENT);

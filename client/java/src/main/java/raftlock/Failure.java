@@ -10,9 +10,6 @@ final class Failure extends Exception {
     /** The error code for an attempt that got no valid RaftLock response. */
     static final String SILENT = "silent";
 
-    /** The error reason for an HTTP 404 without a RaftLock error body. */
-    static final String NOT_FOUND = "HTTP_404";
-
     static final String PORT_HINT =
             "check that this is the client port (50051 by default) and that any proxy has a healthy backend";
 
@@ -20,11 +17,6 @@ final class Failure extends Exception {
 
     /** Caps the retry delay that a server asks for. */
     private static final long RETRY_DELAY_MAX = 10_000;
-
-    /**
-     * The retry delay after a rate limit error from an older server, which does not specify one.
-     */
-    private static final long RATE_DELAY = 250;
 
     final String code;
     final String reason;
@@ -69,9 +61,6 @@ final class Failure extends Exception {
                 delay = Math.round(Double.parseDouble(seconds) * 1_000);
             }
         }
-        if (delay == 0 && reason.equals("RATE_LIMITED")) {
-            delay = RATE_DELAY;
-        }
         return new Failure(error.text("code"), reason, error.text("message"), delay);
     }
 
@@ -83,11 +72,6 @@ final class Failure extends Exception {
     /** The server cannot serve any call at present, but another one may. */
     boolean isOutage() {
         return kind() == Kind.UNAVAILABLE && !isBusy();
-    }
-
-    /** The server is too old to have the method. */
-    boolean isUnknownMethod() {
-        return code.equals("unimplemented") || reason.equals(NOT_FOUND);
     }
 
     boolean isRateLimit() {

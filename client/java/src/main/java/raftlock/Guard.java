@@ -156,8 +156,7 @@ public final class Guard implements AutoCloseable {
      * @param ttl the new TTL, from 1 second to 24 hours
      * @throws LockLostException if the lock was lost or released, or if it was revoked, in which
      *     case it keeps its current lease
-     * @throws RaftLockException of kind {@code INVALID} if the cluster is below state machine
-     *     version 3 and {@code ttl} exceeds the TTL
+     * @throws RaftLockException of kind {@code INVALID} if the cluster grants less than {@code ttl}
      * @throws InterruptedException if the thread is interrupted for a reason other than the loss of
      *     this lock
      */
@@ -180,8 +179,6 @@ public final class Guard implements AutoCloseable {
      *
      * @param metadata key-value pairs, up to 4 KiB in total
      * @throws LockLostException if the lock was lost or released
-     * @throws RaftLockException of kind {@code INVALID} if the cluster is below state machine
-     *     version 3
      * @throws InterruptedException if the thread is interrupted for a reason other than the loss of
      *     this lock
      */

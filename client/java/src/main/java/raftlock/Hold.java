@@ -94,7 +94,7 @@ final class Hold {
                 return refusal;
             }
             if (!isExtended) {
-                throw LeaseUpdate.unsupported("extending a lease beyond its TTL");
+                throw grantedTooLittle(lease, terms, answer);
             }
         }
         return null;
@@ -169,14 +169,23 @@ final class Hold {
                 result.cancel(false);
             }
             return client.await(call.start(firstToEnd().end()));
-        } catch (RaftLockException error) {
-            if (error.getCause() instanceof Failure failure && failure.isUnknownMethod()) {
-                throw LeaseUpdate.unsupported("annotate");
-            }
-            throw error;
         } finally {
             updates.remove(result);
         }
+    }
+
+    /** A leader below state machine version 3 reports success, but ignores `atLeastMs`. */
+    private static RaftLockException grantedTooLittle(
+            Lease lease, LeaseTerms wanted, Call.Answer answer) {
+        long granted = lease.withoutDelay(answer.json().number("remainingMs"));
+        return RaftLockException.invalid(
+                "cannot extend "
+                        + lease.name
+                        + " to "
+                        + Durations.format(wanted.ttl())
+                        + ": the cluster granted only "
+                        + Durations.format(granted)
+                        + "; check that `rules` in `raftlock status` is at least 3");
     }
 
     private Lease firstToEnd() {

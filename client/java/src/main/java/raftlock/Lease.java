@@ -2,14 +2,12 @@ package raftlock;
 
 import java.util.HashMap;
 import java.util.Map;
-import java.util.Objects;
 import java.util.Set;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentSkipListSet;
 import java.util.concurrent.Future;
 import java.util.concurrent.atomic.AtomicBoolean;
-import java.util.regex.Pattern;
 
 /**
  * The request for one lock name, and its lease once it is granted. A lease that has ended is never
@@ -21,9 +19,6 @@ import java.util.regex.Pattern;
  * callers offload the rest.
  */
 final class Lease {
-    private static final Pattern REVOKED =
-            Pattern.compile("revoked by (.*?)(?:: (.*))?; your hold ends");
-
     /**
      * Renewal times are rounded to this many steps per TTL, so that they coincide. Waking a thread
      * costs more than sending a renewal.
@@ -255,8 +250,8 @@ final class Lease {
 
     /**
      * Makes the lease expire after its lock delay. The fencing token and the lease version keep a
-     * late request from shortening another lease. If the call fails, or the cluster has no lease
-     * versions, the lease runs for its full length.
+     * late request from shortening another lease. If the call fails, or the lease has no version to
+     * send, the lease runs for its full length.
      */
     void shortenToDelay() {
         stop();
@@ -403,7 +398,8 @@ final class Lease {
             end.moveTo(Math.min(end(), answer.sent() + safe(withoutDelay(remaining))));
         }
         if (remaining > 0) {
-            revoked.complete(revocation(json));
+            revoked.complete(
+                    new Guard.Revocation(json.text("revokedBy"), json.text("revokedReason")));
         }
     }
 
@@ -414,7 +410,7 @@ final class Lease {
     private void renewed(Call.Answer answer, long confirmedTtl) {
         ttl = Math.max(ttl, confirmedTtl);
         long answered = answer.json().number("leaseVersion");
-        // Before state machine version 3 there are no versions.
+        // A response without a lease version can be ordered only by when its request was sent.
         if (answered == 0 ? answer.sent() >= sent : answered >= version) {
             version = answered;
             sent = answer.sent();
@@ -425,19 +421,8 @@ final class Lease {
         scheduleRenewal();
     }
 
-    private long withoutDelay(long remaining) {
+    long withoutDelay(long remaining) {
         return Math.max(0, remaining - terms.delay());
-    }
-
-    /**
-     * Parses a revocation. Older servers report the revoker and the reason only in the message
-     * text.
-     */
-    private static Guard.Revocation revocation(Json answer) {
-        var words = REVOKED.matcher(answer.text("message"));
-        return answer.text("revokedBy").isEmpty() && words.find()
-                ? new Guard.Revocation(words.group(1), Objects.toString(words.group(2), ""))
-                : new Guard.Revocation(answer.text("revokedBy"), answer.text("revokedReason"));
     }
 
     /**
@@ -461,7 +446,7 @@ final class Lease {
         }
 
         @Override
-        Batcher batcher(Server server, Map<String, ?> request) {
+        Batcher batcher(Server server) {
             return isRenewal ? server.batchedRenewals : server.batchedUnlocks;
         }
 

@@ -9,8 +9,6 @@ import java.util.Map;
  * later grant.
  */
 final class LeaseUpdate extends Call {
-    private volatile boolean isAtLeastUnknown;
-
     private LeaseUpdate(Cluster cluster, String method, Lease lease, Map<String, ?> changes) {
         super(cluster, method, merged(lease.grant(), changes));
     }
@@ -25,21 +23,6 @@ final class LeaseUpdate extends Call {
                 cluster, "Annotate", lease, Map.of("metadata", metadata, "sequence", sequence));
     }
 
-    static RaftLockException unsupported(String operation) {
-        return RaftLockException.invalid(
-                operation
-                        + " requires state machine version 3 (`rules` in `raftlock status`); the lock is still held. Upgrade the cluster");
-    }
-
-    @Override
-    Map<String, ?> fields(Server server) {
-        var fields = new HashMap<>(super.fields(server));
-        if (isAtLeastUnknown) {
-            fields.remove("atLeastMs");
-        }
-        return fields;
-    }
-
     /**
      * Uses the pool reserved for renewals, because only extensions keep a lock without auto-renewal
      * alive.
@@ -47,25 +30,6 @@ final class LeaseUpdate extends Call {
     @Override
     Pool pool(Server server) {
         return server.leases;
-    }
-
-    @Override
-    boolean isRetryable(Failure failure) {
-        boolean isUnsupported = method.equals("Annotate") && failure.isUnknownMethod();
-        return super.isRetryable(failure) && !isUnsupported;
-    }
-
-    /**
-     * Servers without lease versions reject atLeastMs. The retry is a plain renewal, which may
-     * still be long enough.
-     */
-    @Override
-    boolean adapt(Server server, Map<String, ?> request, String refusal) {
-        if (!request.containsKey("atLeastMs") || !refusal.contains("unrecognized field name")) {
-            return false;
-        }
-        isAtLeastUnknown = true;
-        return true;
     }
 
     private static Map<String, ?> merged(Map<String, ?> grant, Map<String, ?> changes) {

@@ -13,12 +13,6 @@ import java.util.regex.Pattern;
  * response or the wait ends.
  */
 final class LockCall extends Call {
-    /**
-     * How long to avoid long polling after a server has rejected answerMs. The server may be
-     * upgraded meanwhile.
-     */
-    private static final long REFUSAL_MEMORY = 60_000;
-
     /** How long the server may hold one long poll before it responds. */
     private static final long LONG_POLL = 3_000;
 
@@ -44,9 +38,6 @@ final class LockCall extends Call {
     private final long waitEnd;
     private volatile boolean isQueued;
 
-    /** Whether a server has rejected the `marksDone` field. */
-    private volatile boolean omitsMarksDone;
-
     /** `waitEnd` is 0 for a call that does not wait. */
     LockCall(
             Cluster cluster,
@@ -64,13 +55,10 @@ final class LockCall extends Call {
     @Override
     Map<String, ?> fields(Server server) {
         var fields = new HashMap<>(terms);
-        if (omitsMarksDone) {
-            fields.remove("marksDone");
-        }
         fields.putAll(lease.key);
         fields.put("ttlMs", lease.terms.onServer());
         if (scheduled != null) {
-            fields.putAll(scheduled.fields());
+            fields.put("schedule", scheduled.schedule());
         }
         if (waitEnd == 0) {
             return fields;
@@ -78,9 +66,7 @@ final class LockCall extends Call {
         // Never send 0, which would leave the waiter from an earlier poll in the queue.
         fields.put("waitMs", Math.max(1, Math.min(waitEnd - Background.now(), server.waitMax)));
         // The next poll must arrive before the wait expires.
-        if (Background.now() >= server.refusesLongPollsUntil) {
-            fields.put("answerMs", Math.min(LONG_POLL, server.waitMax / 2));
-        }
+        fields.put("answerMs", Math.min(LONG_POLL, server.waitMax / 2));
         return fields;
     }
 
@@ -89,16 +75,9 @@ final class LockCall extends Call {
         return waitEnd == 0 ? server.calls : server.waits;
     }
 
-    /**
-     * An operation in a Batch cannot be canceled on its own, so a wait is batched only if it uses
-     * long polling.
-     */
     @Override
-    Batcher batcher(Server server, Map<String, ?> request) {
-        if (waitEnd == 0) {
-            return server.batchedTries;
-        }
-        return request.containsKey("answerMs") ? server.batchedWaits : null;
+    Batcher batcher(Server server) {
+        return waitEnd == 0 ? server.batchedTries : server.batchedWaits;
     }
 
     @Override
@@ -111,8 +90,7 @@ final class LockCall extends Call {
     @Override
     long attemptTimeout(Map<String, ?> request) {
         long wait = request.get("waitMs") instanceof Long given ? given : 0;
-        return ATTEMPT_TIMEOUT
-                + (request.containsKey("answerMs") ? Math.min(wait, LONG_POLL) : wait);
+        return ATTEMPT_TIMEOUT + Math.min(wait, LONG_POLL);
     }
 
     @Override
@@ -138,18 +116,6 @@ final class LockCall extends Call {
 
     @Override
     boolean adapt(Server server, Map<String, ?> request, String refusal) {
-        if (scheduled != null && scheduled.adapt(request, refusal)) {
-            return true;
-        }
-        if (request.containsKey("marksDone")
-                && refusal.contains("unrecognized field name 'marksDone'")) {
-            omitsMarksDone = true;
-            return true;
-        }
-        if (request.containsKey("answerMs") && refusal.contains("answerMs")) {
-            server.refusesLongPollsUntil = Background.now() + REFUSAL_MEMORY;
-            return true;
-        }
         var words = TOO_LONG.matcher(refusal);
         boolean isLower =
                 words.find()

@@ -1,7 +1,5 @@
 package raftlock;
 
-import raftlock.RaftLockException.Kind;
-
 import java.util.HashMap;
 import java.util.HashSet;
 import java.util.LinkedHashMap;
@@ -43,16 +41,13 @@ public final class PrefixWatch implements AutoCloseable {
         this.prefix = prefix;
         var request = Map.of("prefix", prefix);
         subscription = new Subscription(client);
-        subscription
-                .start(
-                        new Subscription.Lines(client.cluster, request) {
-                            @Override
-                            void line(Json line, String clusterId, int stream) {
-                                subscription.update(() -> takeLine(line, stream));
-                            }
-                        })
-                .whenCompleteAsync(
-                        (never, error) -> subscription.end(toError(error)), Background.THREADS);
+        subscription.start(
+                new Subscription.Lines(client.cluster, request) {
+                    @Override
+                    void line(Json line, String clusterId, int stream) {
+                        subscription.update(() -> takeLine(line, stream));
+                    }
+                });
     }
 
     /**
@@ -125,15 +120,5 @@ public final class PrefixWatch implements AutoCloseable {
         } else {
             unread.put(name, state);
         }
-    }
-
-    private static RaftLockException toError(Throwable error) {
-        if (!(error instanceof Failure failure && failure.code.equals("unimplemented"))) {
-            return Failure.toError(error);
-        }
-        return new RaftLockException(
-                Kind.OTHER,
-                "this server cannot stream a prefix watch as JSON; upgrade it, or poll with list",
-                error);
     }
 }

@@ -33,8 +33,8 @@ record Response(int status, String cluster, String text) {
     private Json body() throws Failure {
         var json = text.startsWith("{") ? Json.parse(text) : new Json(null);
         if (!isFromRaftLock(json)) {
-            var message = "not a RaftLock server (HTTP " + status + "): " + Failure.PORT_HINT;
-            throw new Failure(Failure.SILENT, status == 404 ? Failure.NOT_FOUND : "", message, 0);
+            throw Failure.silent(
+                    "not a RaftLock server (HTTP " + status + "): " + Failure.PORT_HINT);
         }
         return json;
     }

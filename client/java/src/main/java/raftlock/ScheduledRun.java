@@ -7,20 +7,12 @@ import java.util.Map;
  * One call of `every`: the schedule that it sends, and the retention period with which it finishes.
  */
 final class ScheduledRun {
-    /** The error with which servers without periodic jobs reject the `schedule` field. */
-    private static final String UNKNOWN_FIELD = "unrecognized field name 'schedule'";
-
     private final long period;
 
     /** The minimum gap between runs, or 0 for the default. */
     private final long minGap;
 
     private final long began = Background.now();
-
-    /**
-     * Whether a server has rejected the `schedule` field. The next call of `every` sends it again.
-     */
-    private volatile boolean isUnsupported;
 
     private Duration sinceLastRun = Duration.ZERO;
     private String lastOwner = "";
@@ -30,29 +22,10 @@ final class ScheduledRun {
         this.minGap = minGap;
     }
 
-    /** The fields for an attempt that is sent now. */
-    Map<String, ?> fields() {
-        if (isUnsupported) {
-            return Map.of();
-        }
-        return Map.of(
-                "schedule",
-                Map.of(
-                        "periodMs",
-                        period,
-                        "minGapMs",
-                        minGap,
-                        "elapsedMs",
-                        Background.now() - began));
-    }
-
-    /** Whether the request should be retried without its schedule. */
-    boolean adapt(Map<String, ?> request, String rejection) {
-        if (!request.containsKey("schedule") || !rejection.contains(UNKNOWN_FIELD)) {
-            return false;
-        }
-        isUnsupported = true;
-        return true;
+    /** The schedule for an attempt that is sent now. */
+    Map<String, ?> schedule() {
+        long elapsed = Background.now() - began;
+        return Map.of("periodMs", period, "minGapMs", minGap, "elapsedMs", elapsed);
     }
 
     /** Records a response which says that the job is not due. */
@@ -85,8 +58,8 @@ final class ScheduledRun {
     }
 
     /**
-     * The retention period for a run that finishes now. Older servers and clients, which do not
-     * support schedules, rely on it alone.
+     * The retention period for a run that finishes now. The API prescribes this formula, because a
+     * request without a schedule sees only the retention period.
      */
     long keep() {
         long rest = (minGap != 0 ? minGap : period * 5 / 6) - (Background.now() - began);

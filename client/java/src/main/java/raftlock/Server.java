@@ -40,9 +40,6 @@ final class Server {
     /** Until this time, the server gets only unary calls. */
     volatile long refusesBatchesUntil;
 
-    /** Until this time, requests to the server do not use long polling (answerMs). */
-    volatile long refusesLongPollsUntil;
-
     /**
      * The longest wait that the server accepts: the cluster's wait_ms_max limit, which an operator
      * can lower.

@@ -6,22 +6,13 @@ import java.util.Queue;
 
 /** Reports changes to one lock until closed. The watch fails over between servers automatically. */
 public final class Watch implements AutoCloseable {
-    private static final long POLL_INTERVAL = 1_000;
-
-    /**
-     * A server without Watch is polled instead. After this many polls Watch is tried again, in case
-     * the server was upgraded.
-     */
-    private static final int POLLS_MAX = 60;
-
     /**
      * The number of unread states to buffer. A reader that falls further behind misses the oldest
      * ones.
      */
     private static final int STATES_MAX = 64;
 
-    private final RaftLock client;
-    private final Map<String, String> request;
+    private final String name;
     private final Subscription subscription;
     private final Queue<LockState> states = new ArrayDeque<>();
     private LockState last;
@@ -29,10 +20,15 @@ public final class Watch implements AutoCloseable {
     private long revision;
 
     Watch(RaftLock client, String name) {
-        this.client = client;
-        request = Map.of("resourceId", name);
+        this.name = name;
         subscription = new Subscription(client);
-        stream();
+        subscription.start(
+                new Subscription.Lines(client.cluster, Map.of("resourceId", name)) {
+                    @Override
+                    void line(Json line, String clusterId, int stream) {
+                        subscription.update(() -> takeLine(line, clusterId));
+                    }
+                });
     }
 
     /**
@@ -57,49 +53,7 @@ public final class Watch implements AutoCloseable {
 
     @Override
     public String toString() {
-        return "Watch[name=" + request.get("resourceId") + "]";
-    }
-
-    private void stream() {
-        subscription
-                .start(
-                        new Subscription.Lines(client.cluster, request) {
-                            @Override
-                            void line(Json line, String clusterId, int stream) {
-                                subscription.update(() -> takeLine(line, clusterId));
-                            }
-                        })
-                .whenCompleteAsync(
-                        (never, error) -> {
-                            if (error instanceof Failure failure
-                                    && failure.code.equals("unimplemented")) {
-                                poll(POLLS_MAX);
-                            } else {
-                                subscription.end(Failure.toError(error));
-                            }
-                        },
-                        Background.THREADS);
-    }
-
-    private void poll(int left) {
-        subscription
-                .start(new Call(client.cluster, "GetLock", request))
-                .thenAcceptAsync(
-                        answer -> {
-                            subscription.update(() -> offer(LockState.of(answer.json())));
-                            Runnable next = left == 0 ? this::stream : () -> poll(left - 1);
-                            Background.at(
-                                    Background.now() + POLL_INTERVAL,
-                                    () -> Background.THREADS.execute(next));
-                        },
-                        Background.THREADS)
-                .whenCompleteAsync(
-                        (nothing, error) -> {
-                            if (error != null) {
-                                subscription.end(Failure.toError(error.getCause()));
-                            }
-                        },
-                        Background.THREADS);
+        return "Watch[name=" + name + "]";
     }
 
     private void takeLine(Json line, String clusterId) {

@@ -195,18 +195,6 @@ final class BatchChecks {
         equal(0, client.cluster.current().batchedWaits.open.get());
     }
 
-    static void aWaitWithoutLongPollingIsUnary(FakeServer server) throws Exception {
-        var rejection = "{'code':'invalid_argument','message':'answerMs needs a newer cluster'}";
-        server.on("Lock", (request, count) -> request.text("answerMs").isEmpty() ? YES : rejection);
-        server.client().lock("a").acquire().close();
-        equal(
-                1L,
-                batches(server).stream()
-                        .flatMap(List::stream)
-                        .filter(operation -> operation.get("lock").value() != null)
-                        .count());
-    }
-
     private static RaftLock connected(FakeServer server) throws InterruptedException {
         var client = server.client();
         client.get("the address is known now");

@@ -36,23 +36,6 @@ final class CallChecks {
         equal(List.of("9007199254740993"), server.seen("Unlock", "fencingToken"));
     }
 
-    static void aWaitWithoutLongPollsLeavesAFrozenServer(FakeServer server) throws Exception {
-        var refusal = "{'code':'invalid_argument','message':'unrecognized field name answerMs'}";
-        server.on(
-                "Lock", (request, count) -> request.text("answerMs").isEmpty() ? never() : refusal);
-        server.on(
-                "GetLock",
-                (request, count) -> server.seen("Lock", "answerMs").contains("") ? never() : YES);
-        var other = new FakeServer();
-        other.on(
-                "Lock",
-                (request, count) ->
-                        server.seen("Lock", "answerMs").contains("") ? YES : FakeServer.NO_LEADER);
-        RaftLock.create(server.endpoint(), other.endpoint()).lock("a").acquire().close();
-        equal(List.of("3000", ""), server.seen("Lock", "answerMs"));
-        equal(server.seen("Lock", "requestId"), other.seen("Lock", "requestId"));
-    }
-
     static void theRetryTimeIsKept(FakeServer server) throws Exception {
         var times = new CopyOnWriteArrayList<Long>();
         var limited =
@@ -302,12 +285,12 @@ final class CallChecks {
         fails(Kind.CLOSED, "", watch::next);
     }
 
-    static void aWatchPollsAnOlderServer(FakeServer server) throws Exception {
-        server.on("Watch", (request, count) -> "{'code':'unimplemented'}");
-        server.on("GetLock", (request, count) -> "{'holders':[{'metadata':{'k':'v'}}]}");
+    static void aWatchEndsWhenItsReconnectIsRejected(FakeServer server) throws Exception {
+        var line = "{'locks':[{'holders':[{'metadata':{'k':'v'}}]}]}\n";
+        server.on("Watch", (request, count) -> line);
         var watch = server.client().watch("a");
         equal(Map.of("k", "v"), watch.next().holder().orElseThrow().metadata());
-        server.on("GetLock", (request, count) -> "{'code':'permission_denied'}");
+        server.on("Watch", (request, count) -> "{'code':'permission_denied'}");
         fails(Kind.DENIED, "", watch::next);
     }
 

@@ -20,8 +20,8 @@ import java.util.concurrent.LinkedBlockingQueue;
 
 /**
  * A fake server with scripted responses, written as JSON with single quotes. A method without a
- * script succeeds. With the system property `unary`, the server does not support Batch, like an
- * older release.
+ * script succeeds. With the system property `unary`, the server rejects Batch, like a proxy that
+ * blocks it.
  */
 final class FakeServer {
     static final String YES =

@@ -131,9 +131,8 @@ final class GuardChecks {
                         });
     }
 
-    static void aRevocationInWordsIsToldAndLeadBeginsAgain(FakeServer server) throws Exception {
-        var revoked =
-                "{'remainingMs':'500','message':'Lock not renewed: revoked by host:7: stuck: again; your hold ends in 500 ms'}";
+    static void aRevocationIsReportedAndLeadBeginsAgain(FakeServer server) throws Exception {
+        var revoked = "{'remainingMs':'500','revokedBy':'host:7','revokedReason':'stuck: again'}";
         var told = new CompletableFuture<Guard.Revocation>();
         var terms = new AtomicInteger();
         server.client()

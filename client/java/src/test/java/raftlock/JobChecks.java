@@ -16,7 +16,7 @@ import java.util.List;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.logging.Logger;
 
-/** Periodic jobs and leader election, with servers that are old or out of capacity. */
+/** Periodic jobs and leader election, with servers that are out of capacity. */
 final class JobChecks {
     private static final Duration HOUR = Duration.ofHours(1);
 
@@ -56,27 +56,11 @@ final class JobChecks {
         equal(List.of("300000", "1000"), server.seen("Unlock", "keepMs"));
     }
 
-    static void everyFallsBackOnlyForOneCallAndOneError(FakeServer server) throws Exception {
-        var unknown =
-                "{'code':'invalid_argument','message':'unrecognized field name \\u0027schedule\\u0027 at line 1 column 9'}";
-        server.on(
-                "Lock",
-                (request, count) -> hasSchedule(request) ? unknown : count == 2 ? QUEUED : YES);
-        var job = server.client().lock("a");
-        equal(true, job.every(HOUR, guard -> {}));
-        equal(1, server.seen("Lock", "requestId").size());
-        equal(
-                List.of(true, false, false),
-                server.calls("Lock").stream().limit(3).map(JobChecks::hasSchedule).toList());
+    static void everyKeepsFiveSixthsOfThePeriodByDefault(FakeServer server) throws Exception {
+        equal(true, server.client().lock("a").every(HOUR, guard -> {}));
+        equal(true, server.calls("Lock").get(0).is("marksDone"));
         long keep = server.calls("Unlock").get(0).number("keepMs");
         equal(true, keep > 2_900_000 && keep <= 3_000_000);
-        server.on(
-                "Lock",
-                (request, count) ->
-                        hasSchedule(request)
-                                ? "{'code':'invalid_argument','message':'schedule: wrong'}"
-                                : YES);
-        fails(Kind.INVALID, "schedule: wrong", () -> job.every(HOUR, guard -> {}));
     }
 
     static void everyReportsASkipAndRejectsInvalidValues(FakeServer server) throws Exception {
@@ -140,10 +124,6 @@ final class JobChecks {
         until(() -> server.seen("Lock", "resourceId").contains("DISK_LOW"));
         client.close();
         candidate.get();
-    }
-
-    private static boolean hasSchedule(Json request) {
-        return request.get("schedule").value() != null;
     }
 
     private static String full(String reason) {

@@ -64,22 +64,28 @@ final class LeaseChecks {
         equal(now + 36_000, lease.end());
     }
 
-    static void anOlderClusterCannotExtendOrAnnotateAndTheLockStaysHeld(FakeServer server)
+    static void anExtensionTrustsOnlyTheLeaseThatTheClusterGranted(FakeServer server)
             throws Exception {
-        server.on(
-                "Renew",
-                (request, count) ->
-                        request.number("atLeastMs") == 0
-                                ? "{'success':true,'remainingMs':'60000'}"
-                                : "{'code':'invalid_argument','message':'unrecognized field name atLeastMs'}");
+        // A leader below state machine version 3 ignores atLeastMs, and sends no lease version.
+        server.on("Renew", (request, count) -> "{'success':true,'remainingMs':'60000'}");
         var guard = server.client().lock("a").ttl(MINUTE).acquire();
+
+        fails(Kind.INVALID, "granted only 1m", () -> guard.extend(HOUR));
+        equal(List.of("3600000"), server.seen("Renew", "atLeastMs"));
+        equal(true, guard.isHeld() && guard.remaining().toMillis() <= 54_000);
+
         guard.extend(TTL);
-        fails(Kind.INVALID, "state machine version 3", () -> guard.extend(HOUR));
-        for (var response : List.of("404 not found", FakeServer.NO_BATCH)) {
-            server.on("Annotate", (request, count) -> response);
-            fails(Kind.INVALID, "state machine version 3", () -> guard.annotate(Map.of()));
-        }
-        equal(true, guard.isHeld() && guard.remaining().compareTo(MINUTE) < 0);
+    }
+
+    static void aRejectedUpdateKeepsTheLock(FakeServer server) throws Exception {
+        var rejection = "{'code':'invalid_argument','message':'because'}";
+        server.on("Renew", (request, count) -> rejection);
+        server.on("Annotate", (request, count) -> rejection);
+        var guard = server.client().lock("a").ttl(MINUTE).acquire();
+
+        fails(Kind.INVALID, "because", () -> guard.extend(HOUR));
+        fails(Kind.INVALID, "because", () -> guard.annotate(Map.of()));
+        equal(true, guard.isHeld());
     }
 
     static void aRevokedLockCannotBeExtendedButKeepsItsLease(FakeServer server) throws Exception {

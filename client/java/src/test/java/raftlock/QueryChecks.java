@@ -68,9 +68,9 @@ final class QueryChecks {
         }
     }
 
-    static void aPrefixWatchExplainsAnOlderServer(FakeServer server) throws Exception {
-        server.on("Watch", (request, count) -> FakeServer.NO_BATCH);
-        fails(Kind.OTHER, "poll with list", server.client().watchAll("")::next);
+    static void aRejectedPrefixWatchFails(FakeServer server) throws Exception {
+        server.on("Watch", (request, count) -> "{'code':'permission_denied','message':'because'}");
+        fails(Kind.DENIED, "because", server.client().watchAll("")::next);
     }
 
     private static String held(String name) {
