@@ -10,19 +10,26 @@ declare global {
 /** Options for the `Client` constructor. */
 export interface ClientOptions {
   /**
-   * A certificate directory containing `ca.crt`, and optionally `tls.crt` and `tls.key` (for mTLS) and `crl.pem`. Default: `RAFTLOCK_TLS`.
+   * A certificate directory containing `ca.crt`, and optionally `tls.crt` and `tls.key` (for mTLS)
+   * and `crl.pem`. Default: `RAFTLOCK_TLS`.
    */
   tls?: string;
   /** Certificates from memory, instead of `tls` and `RAFTLOCK_TLS`. */
   tlsPem?: TlsPem;
   /**
-   * Uses TLS and trusts Node's root certificates: the bundled ones, or the operating system's with `--use-openssl-ca`, plus
-   * `NODE_EXTRA_CA_CERTS`. Cannot be combined with `tls` or `tlsPem.ca`.
+   * Uses TLS and trusts Node's root certificates: the bundled ones, or the operating system's with
+   * `--use-openssl-ca`, plus `NODE_EXTRA_CA_CERTS`. Cannot be combined with `tls` or `tlsPem.ca`.
    */
   tlsSystemRoots?: boolean;
-  /** The auth token. Requires TLS unless all endpoints are loopback addresses. Default: `RAFTLOCK_AUTH_TOKEN`. */
+  /**
+   * The auth token. Requires TLS unless all endpoints are loopback addresses. Default:
+   * `RAFTLOCK_AUTH_TOKEN`.
+   */
   authToken?: string;
-  /** A file containing the auth token, reloaded when it changes. Overrides `authToken`. Default: `RAFTLOCK_AUTH_TOKEN_FILE`. */
+  /**
+   * A file containing the auth token, reloaded when it changes. Overrides `authToken`. Default:
+   * `RAFTLOCK_AUTH_TOKEN_FILE`.
+   */
   authTokenFile?: string;
   /** The holder name that other clients see. Does not have to be unique. Default: `HOST:PID`. */
   owner?: string;
@@ -30,16 +37,20 @@ export interface ClientOptions {
   ttl?: number;
   /** The default for `LockOptions.maxHold`. Default: no limit. */
   maxHold?: number;
-  /** How long a call looks for a server that responds before it rejects with `Unavailable`. Default: 5,000 ms. */
+  /**
+   * How long a call looks for a server that responds before it rejects with `Unavailable`. Default:
+   * 5,000 ms.
+   */
   connectTimeout?: number;
   /**
-   * Called for each event, on the event loop, so it must not block. An exception or rejection is logged, and a promise is not awaited.
-   * The same events are published on the `diagnostics_channel` named `raftlock`.
+   * Called for each event, on the event loop, so it must not block. An exception or rejection is
+   * logged, and a promise is not awaited. The same events are published on the
+   * `diagnostics_channel` named `raftlock`.
    */
   onEvent?: (event: LockEvent) => unknown;
   /**
-   * Gets losses as warnings, failovers as info, and other events as debug. It runs on the event loop, so it must not block.
-   * Default: stderr if `NODE_DEBUG=raftlock` is set.
+   * Gets losses as warnings, failovers as info, and other events as debug. It runs on the event
+   * loop, so it must not block. Default: stderr if `NODE_DEBUG=raftlock` is set.
    */
   logger?: Logger;
 }
@@ -62,40 +73,55 @@ export interface Logger {
 }
 
 /**
- * Why a lock was lost: its lease `expired` without a renewal, it was `revoked`, the cluster says that this client is `not_holder` (as after
- * an immediate revocation), or it reached `max_hold`.
+ * Why a lock was lost: its lease `expired` without a renewal, it was `revoked`, the cluster says
+ * that this client is `not_holder` (as after an immediate revocation), or it reached `max_hold`.
  */
 export type LossReason = "expired" | "revoked" | "not_holder" | "max_hold";
 
 /**
- * Each hold reports `acquired`, and then either `released` (also for a done mark) or `lost`. `skipped` means that `once` or `every` found
- * the job done or not due. `failover` is reported once per failure of the server in use.
+ * Each hold reports `acquired`, and then either `released` (also for a done mark) or `lost`.
+ * `skipped` means that `once` or `every` found the job done or not due. `failover` is reported once
+ * per failure of the server in use.
  */
 export type LockEvent =
   | { type: "acquired"; names: readonly string[]; token: bigint; waitTime: number }
   | { type: "released"; names: readonly string[]; token: bigint; holdTime: number }
-  | { type: "lost"; names: readonly string[]; token: bigint; holdTime: number; reason: LossReason; message: string }
+  | {
+      type: "lost";
+      names: readonly string[];
+      token: bigint;
+      holdTime: number;
+      reason: LossReason;
+      message: string;
+    }
   | { type: "skipped"; name: string }
   | { type: "failover"; endpoint: string; message: string };
 
 /** Options for acquiring a lock. */
 export interface LockOptions {
-  /** The lease TTL: how long the lock stays held if this process dies. From 1,000 ms to 24 hours. Default: the client's, or 30,000 ms. */
+  /**
+   * The lease TTL: how long the lock stays held if this process dies. From 1,000 ms to 24 hours.
+   * Default: the client's, or 30,000 ms.
+   */
   ttl?: number;
   /** If false, the lock is lost after 90% of `ttl` unless you call `extend`. Default: true. */
   autoRenew?: boolean;
   /**
-   * How long the lock stays unavailable after its lease expires, up to 60,000 ms. A release before a loss skips the delay. If the work of
-   * `using`, `once` or `every` rejects under an aborted signal, or with an `AbortError` or `TimeoutError`, the delay applies too.
-   * Default: 0.
+   * How long the lock stays unavailable after its lease expires, up to 60,000 ms. A release before
+   * a loss skips the delay. If the work of `using`, `once` or `every` rejects under an aborted
+   * signal, or with an `AbortError` or `TimeoutError`, the delay applies too. Default: 0.
    */
   lockDelay?: number;
   /**
-   * The maximum hold time, counted from the grant. At the limit, the lock is reported lost with the reason `max_hold` and renewals stop.
-   * It becomes free only when you release it or its lease expires. Default: the client's. `Infinity` means no limit.
+   * The maximum hold time, counted from the grant. At the limit, the lock is reported lost with the
+   * reason `max_hold` and renewals stop. It becomes free only when you release it or its lease
+   * expires. Default: the client's. `Infinity` means no limit.
    */
   maxHold?: number;
-  /** How long to wait for the lock, in milliseconds. 0 tries once without waiting. Default: wait indefinitely. */
+  /**
+   * How long to wait for the lock, in milliseconds. 0 tries once without waiting. Default: wait
+   * indefinitely.
+   */
   wait?: number;
   /** Acquires the lock in shared mode, like the read side of a read-write lock. */
   shared?: boolean;
@@ -105,15 +131,22 @@ export interface LockOptions {
   capacity?: number;
   /** Key-value pairs that other clients see in `get` and `watch`. Up to 4 KiB in total. */
   metadata?: Record<string, string>;
-  /** Cancels the wait, in which case the call rejects with the signal's reason. Has no effect once the lock is acquired. */
+  /**
+   * Cancels the wait, in which case the call rejects with the signal's reason. Has no effect once
+   * the lock is acquired.
+   */
   signal?: AbortSignal;
-  /** Called once if the lock is revoked. The lock stays held until its current lease expires. An exception is logged. */
+  /**
+   * Called once if the lock is revoked. The lock stays held until its current lease expires. An
+   * exception is logged.
+   */
   onRevoked?: (revocation: Revocation) => void;
   /**
-   * Releases the lock without waiting for the cluster's response, so a loss that only the cluster knows of goes unreported. `close` and
-   * this client's next acquire of the same name wait for the release, up to 5 seconds. Marking work done is always awaited, and so is a
-   * release while 1,024 others are pending. The request is sent only when the event loop runs, so await `close` before `process.exit()`.
-   * Default: false.
+   * Releases the lock without waiting for the cluster's response, so a loss that only the cluster
+   * knows of goes unreported. `close` and this client's next acquire of the same name wait for the
+   * release, up to 5 seconds. Marking work done is always awaited, and so is a release while 1,024
+   * others are pending. The request is sent only when the event loop runs, so await `close` before
+   * `process.exit()`. Default: false.
    */
   backgroundRelease?: boolean;
 }
@@ -128,9 +161,15 @@ export interface OnceOptions extends Omit<LockOptions, "shared" | "permits" | "c
 export interface EveryOptions extends Omit<LockOptions, "shared" | "permits" | "capacity"> {
   /** The interval at which the job is scheduled. From 1,000 ms to 366 days. */
   period: number;
-  /** How long after the start of the last run the job is due again. At least 1 ms, and less than `period`. Default: 5/6 of `period`. */
+  /**
+   * How long after the start of the last run the job is due again. At least 1 ms, and less than
+   * `period`. Default: 5/6 of `period`.
+   */
   minGap?: number;
-  /** Called if the job is not due, with the milliseconds between the start of the last run and this call, or 0 if unknown. */
+  /**
+   * Called if the job is not due, with the milliseconds between the start of the last run and this
+   * call, or 0 if unknown.
+   */
   onSkip?: (sinceLastRun: number) => void;
 }
 
@@ -140,9 +179,6 @@ export type Names = string | readonly string[];
 /** A function that runs while a lock is held. It must stop when `signal` aborts. */
 export type Work<T> = (signal: AbortSignal, lock: Lock) => T | PromiseLike<T>;
 
-/** Like `Work`, with access to the members of `HeldLock`. */
-export type HeldWork<T, L = HeldLock> = (signal: AbortSignal, lock: L) => T | PromiseLike<T>;
-
 /** Describes the revocation of a lock. */
 export interface Revocation {
   /** Who revoked the lock. */
@@ -151,58 +187,71 @@ export interface Revocation {
   readonly reason: string;
 }
 
-/** A held lock. Until it is released or lost, its lease is renewed in the background and keeps the process alive. */
+/**
+ * A held lock. Until it is released or lost, its lease is renewed in the background and keeps the
+ * process alive. Afterward, `extend` and `annotate` reject with `LockLost`.
+ */
 export interface Lock {
   /** The lock names that were acquired. */
   readonly names: readonly string[];
-  /** The fencing token, which is greater than that of every earlier holder. Pass it to the resource that the lock protects. */
+  /**
+   * The fencing token, which is greater than that of every earlier holder. Pass it to the resource
+   * that the lock protects.
+   */
   readonly token: bigint;
-  /** Aborts with `LockLost` if the lock is lost, with `ClientClosed` if the client is closed, or with an `AbortError` on release. */
+  /**
+   * Aborts with `LockLost` if the lock is lost, with `ClientClosed` if the client is closed, or
+   * with an `AbortError` on release.
+   */
   readonly signal: AbortSignal;
   /** Set once a renewal reveals that the lock was revoked. */
   readonly revocation: Revocation | undefined;
   /**
-   * Throws `signal.reason` if the work must stop. Makes no network call. Compares the lease with the clock, so it is accurate even right
-   * after the event loop was blocked.
+   * The fencing token of one of the lock's names, which `holds` and `revoke` need. For fencing,
+   * `token` covers all names.
+   */
+  tokenOf(name: string): bigint;
+  /**
+   * Throws `signal.reason` if the work must stop. Makes no network call. Compares the lease with
+   * the clock, so it is accurate even right after the event loop was blocked.
    */
   check(): void;
   /**
-   * Releases the lock. Takes up to 5 seconds, or resolves immediately if the lease was lost or with `backgroundRelease`. Never rejects,
-   * and is safe to call again. `releaseOrThrow` reports a loss.
+   * The time until the lock is lost unless it is renewed, or until `maxHold`. 0 once lost or
+   * released. Makes no network call.
    */
-  release(): Promise<void>;
-  /** Calls `release`. Enables `await using`. */
-  [Symbol.asyncDispose](): Promise<void>;
-}
-
-/** The lock that the client returns. Its methods reject with `LockLost` once the lock is lost or released. */
-export interface HeldLock extends Lock {
-  /** The time until the lock is lost unless it is renewed, or until `maxHold`. 0 once lost or released. Makes no network call. */
   remaining(): number;
   /**
-   * Raises the lease and its TTL to at least `ttl`. Never shortens either, and does not move `maxHold`. Retries until the lease expires.
-   * After an error other than `LockLost`, the lock is still held. A revoked lock cannot be extended, but keeps the rest of its lease.
-   * Rejects with `InvalidArgument` if the cluster grants less than `ttl`. Resolves to this lock.
+   * Raises the lease and its TTL to at least `ttl`. Never shortens either, and does not move
+   * `maxHold`. Retries until the lease expires. After an error other than `LockLost`, the lock is
+   * still held. A revoked lock cannot be extended, but keeps the rest of its lease. Rejects with
+   * `InvalidArgument` if the cluster grants less than `ttl`. Resolves to this lock.
    */
-  extend(ttl: number): Promise<HeldLock>;
+  extend(ttl: number): Promise<Lock>;
   /** Replaces the metadata. Retries like `extend`. */
   annotate(metadata: Record<string, string>): Promise<void>;
   /**
-   * Marks a single, exclusive lock done for the retention period `keep` instead of releasing it. Rejects with `MayRunAgain` unless the
-   * cluster confirms the done mark.
+   * Marks a single, exclusive lock done for the retention period `keep` instead of releasing it.
+   * Rejects with `MayRunAgain` unless the cluster confirms the done mark.
    */
   finish(keep: number): Promise<void>;
-  /** Like `release`, but always waits for the cluster, and rejects with `LockLost` if the lock was lost first. Safe to call again. */
+  /**
+   * Releases the lock. Takes up to 5 seconds, or resolves immediately if the lease was lost or with
+   * `backgroundRelease`. Never rejects, and is safe to call again. `releaseOrThrow` reports a loss.
+   */
+  release(): Promise<void>;
+  /**
+   * Like `release`, but always waits for the cluster, and rejects with `LockLost` if the lock was
+   * lost first. Safe to call again.
+   */
   releaseOrThrow(): Promise<void>;
-  /** The names, and the fencing token as a string. Holders, summaries and events serialize their tokens in the same way. */
+  /**
+   * The names, and the fencing token as a string. Holders, summaries and events serialize their
+   * tokens in the same way.
+   */
   toJSON(): { names: readonly string[]; token: string };
-}
-
-/** The lock that `Client` returns. Mocks need to provide only a `Lock` or a `HeldLock`. */
-export interface AcquiredLock extends HeldLock {
-  /** The fencing token of one of the lock's names, which `holds` and `revoke` need. For fencing, `token` covers all names. */
-  tokenOf(name: string): bigint;
-  extend(ttl: number): Promise<AcquiredLock>;
+  /** Calls `release`. Enables `await using`. */
+  [Symbol.asyncDispose](): Promise<void>;
 }
 
 /** An owner that holds a lock or has marked it done. */
@@ -217,7 +266,10 @@ export interface Holder {
   metadata: Record<string, string>;
   /** The remaining lease when the state was read. Informational; do not use it as a deadline. */
   remaining: number;
-  /** Whether this owner marked the lock done. If so, `remaining` is the rest of the retention period. */
+  /**
+   * Whether this owner marked the lock done. If so, `remaining` is the rest of the retention
+   * period.
+   */
   done: boolean;
   /** Set if this holder's lock was revoked. */
   revocation: Revocation | undefined;
@@ -227,7 +279,10 @@ export interface Holder {
 export interface LockInfo {
   /** The lock name. */
   name: string;
-  /** The holders, or an empty array if the lock is free. `get` returns up to 1,000, and `watch` at least the newest 16. */
+  /**
+   * The holders, or an empty array if the lock is free. `get` returns up to 1,000, and `watch` at
+   * least the newest 16.
+   */
   holders: Holder[];
   /** The total number of holders, including any omitted from `holders`. */
   holderCount: number;
@@ -235,84 +290,120 @@ export interface LockInfo {
   waiterCount: number;
 }
 
-/** One lock in a listing. If it has several holders, the summary describes the one whose lease expires last. */
-export interface LockSummary extends Omit<LockInfo, "holders">, Omit<Holder, "metadata" | "revocation"> {
+/**
+ * One lock in a listing. If it has several holders, the summary describes the one whose lease
+ * expires last.
+ */
+export interface LockSummary
+  extends Omit<LockInfo, "holders">, Omit<Holder, "metadata" | "revocation"> {
   /** The holder, or empty if the lock has only waiters. `token` is then 0. */
   owner: string;
   /** Whether the holder's lock was revoked. */
   revoked: boolean;
 }
 
-/** The methods of `Client`. Depend on this interface to substitute a mock, or `StubClient` from `raftlock/testing`. */
+/**
+ * The methods of `Client`. Depend on this interface to substitute a mock, or `StubClient` from
+ * `raftlock/testing`.
+ */
 export interface LockClient {
-  /** Acquires the lock, runs `work`, and releases the lock when `work` settles. Rejects with `LockLost` if the lock was lost first. */
-  using<T>(names: Names, work: HeldWork<T>): Promise<T>;
-  using<T>(names: Names, options: LockOptions, work: HeldWork<T>): Promise<T>;
-
-  /** Acquires the lock, waiting in FIFO order. The caller must release it. Rejects with `NotAcquired` if `wait` elapses. */
-  lock(names: Names, options?: LockOptions): Promise<HeldLock>;
-
-  /** Acquires the lock, or resolves to `null` if it is unavailable. Does not wait unless `wait` is set. */
-  tryLock(names: Names, options?: LockOptions): Promise<HeldLock | null>;
-
   /**
-   * Runs `work` on one of the hosts that call this method, then marks the lock done. Resolves to whether this call ran `work`. If `work`
-   * throws, another host can run it. Rejects with `MayRunAgain` if `work` completed but the done mark was not confirmed.
-   *
-   * If `signal.aborted`, `signal.throwIfAborted()` or `lock.check()` has reported that the client was closed, `work` may have stopped
-   * early. This method then sets no done mark and rejects with `MayRunAgain`, unless `work` has called `lock.finish`.
+   * Acquires the lock, runs `work`, and releases the lock when `work` settles. Rejects with
+   * `LockLost` if the lock was lost first.
    */
-  once(name: string, options: OnceOptions, work: HeldWork<unknown>): Promise<boolean>;
+  using<T>(names: Names, work: Work<T>): Promise<T>;
+  using<T>(names: Names, options: LockOptions, work: Work<T>): Promise<T>;
 
   /**
-   * Runs one period of a periodic job. Call it on every host each time the job is scheduled; it starts no timer. The job is due if the last
-   * successful run started at least `minGap` before this call, however long that run took. In all other respects, it is like `once`.
-   *
-   * All hosts must fire at the same time, as with cron. To run a job at an interval instead, use a loop inside `lead`.
-   * Leadership ends when `work` returns, so a job that it starts with `setInterval` would run without the lock.
-   * If the last run started more than half a period ago, a skip causes a warning: in the `logger`, or else a process warning.
+   * Acquires the lock, waiting in FIFO order. The caller must release it. Rejects with
+   * `NotAcquired` if `wait` elapses.
    */
-  every(name: string, options: EveryOptions, work: HeldWork<unknown>): Promise<boolean>;
+  lock(names: Names, options?: LockOptions): Promise<Lock>;
 
   /**
-   * Leader election. Like `using`, but if the lock is lost, waits for `work` to settle, reacquires the lock, and calls `work` again.
-   * While a quota, the lock table, the lock's queue or the leader's disk is full, retries about once a second, within `wait`, and emits a
+   * Acquires the lock, or resolves to `null` if it is unavailable. Does not wait unless `wait` is
+   * set.
+   */
+  tryLock(names: Names, options?: LockOptions): Promise<Lock | null>;
+
+  /**
+   * Runs `work` on one of the hosts that call this method, then marks the lock done. Resolves to
+   * whether this call ran `work`. If `work` throws, another host can run it. Rejects with
+   * `MayRunAgain` if `work` completed but the done mark was not confirmed.
+   *
+   * If `signal.aborted`, `signal.throwIfAborted()` or `lock.check()` has reported that the client
+   * was closed, `work` may have stopped early. This method then sets no done mark and rejects with
+   * `MayRunAgain`, unless `work` has called `lock.finish`.
+   */
+  once(name: string, options: OnceOptions, work: Work<unknown>): Promise<boolean>;
+
+  /**
+   * Runs one period of a periodic job. Call it on every host each time the job is scheduled; it
+   * starts no timer. The job is due if the last successful run started at least `minGap` before
+   * this call, however long that run took. In all other respects, it is like `once`.
+   *
+   * All hosts must fire at the same time, as with cron. To run a job at an interval instead, use a
+   * loop inside `lead`. Leadership ends when `work` returns, so a job that it starts with
+   * `setInterval` would run without the lock. If the last run started more than half a period ago,
+   * a skip causes a warning: in the `logger`, or else a process warning.
+   */
+  every(name: string, options: EveryOptions, work: Work<unknown>): Promise<boolean>;
+
+  /**
+   * Leader election. Like `using`, but if the lock is lost, waits for `work` to settle, reacquires
+   * the lock, and calls `work` again. While a quota, the lock table, the lock's queue or the
+   * leader's disk is full, retries about once a second, within `wait`, and emits a
    * `RaftLockWarning` process warning once a minute.
    */
-  lead<T>(names: Names, work: HeldWork<T>): Promise<T>;
-  lead<T>(names: Names, options: LockOptions, work: HeldWork<T>): Promise<T>;
+  lead<T>(names: Names, work: Work<T>): Promise<T>;
+  lead<T>(names: Names, options: LockOptions, work: Work<T>): Promise<T>;
 
   /** Returns a lock's holders and its number of waiters. */
   get(name: string, options?: { signal?: AbortSignal }): Promise<LockInfo>;
 
   /**
-   * Yields the current state of a lock, then the new state after each change. A slow consumer skips to the latest state. Finishes when the
-   * client is closed, and throws the signal's reason if `signal` aborts.
+   * Yields the current state of a lock, then the new state after each change. A slow consumer skips
+   * to the latest state. Finishes when the client is closed, and throws the signal's reason if
+   * `signal` aborts.
    */
   watch(name: string, options?: { signal?: AbortSignal }): AsyncGenerator<LockInfo, void, void>;
 
   /**
-   * Like `watch`, for every lock whose name starts with `prefix`. A lock that becomes free is yielded once, with no holders, even if that
-   * happened during a reconnect.
+   * Like `watch`, for every lock whose name starts with `prefix`. A lock that becomes free is
+   * yielded once, with no holders, even if that happened during a reconnect.
    */
-  watchAll(prefix?: string, options?: { signal?: AbortSignal }): AsyncGenerator<LockInfo, void, void>;
+  watchAll(
+    prefix?: string,
+    options?: { signal?: AbortSignal },
+  ): AsyncGenerator<LockInfo, void, void>;
 
-  /** Returns the locks under `prefix` that have holders, waiters or a done mark, ordered by name. Each 1,000 locks are a separate read. */
+  /**
+   * Returns the locks under `prefix` that have holders, waiters or a done mark, ordered by name.
+   * Each 1,000 locks are a separate read.
+   */
   list(prefix?: string, options?: { signal?: AbortSignal }): Promise<LockSummary[]>;
 
-  /** Returns whether the lock is held with this fencing token. The result may be stale, so it is no substitute for fencing. */
+  /**
+   * Returns whether the lock is held with this fencing token. The result may be stale, so it is no
+   * substitute for fencing.
+   */
   holds(name: string, token: bigint, options?: { signal?: AbortSignal }): Promise<boolean>;
 
   /**
-   * Revokes the grant with this fencing token, or clears its done mark. The lock becomes free when its holder releases it or its lease
-   * expires. Resolves to false if there is no such grant. Requires the `force` permission.
+   * Revokes the grant with this fencing token, or clears its done mark. The lock becomes free when
+   * its holder releases it or its lease expires. Resolves to false if there is no such grant.
+   * Requires the `force` permission.
    */
-  revoke(name: string, token: bigint, options?: { reason?: string; signal?: AbortSignal }): Promise<boolean>;
+  revoke(
+    name: string,
+    token: bigint,
+    options?: { reason?: string; signal?: AbortSignal },
+  ): Promise<boolean>;
 
   /**
-   * Cancels pending acquisitions and aborts the signal of every lock. Resolves within 5 seconds. Locks from `lock` and `tryLock` are
-   * released immediately, even if their work is still running. A lock held by `using`, `once`, `every` or `lead` stays held until its work
-   * settles.
+   * Cancels pending acquisitions and aborts the signal of every lock. Resolves within 5 seconds.
+   * Locks from `lock` and `tryLock` are released immediately, even if their work is still running.
+   * A lock held by `using`, `once`, `every` or `lead` stays held until its work settles.
    */
   close(): Promise<void>;
   /** Calls `close`. Enables `await using`. */
@@ -321,43 +412,25 @@ export interface LockClient {
 
 export interface Client extends LockClient {}
 
-/** A client for one RaftLock cluster. Create one per process and share it. `LockClient` documents its methods. */
+/**
+ * A client for one RaftLock cluster. Create one per process and share it. `LockClient` documents
+ * its methods.
+ */
 export class Client {
   /**
    * Creates a client that connects on first use. Throws `InvalidArgument` if a setting is invalid.
-   * @param endpoints The servers as `host:port` or `[IPv6 address]:port`, in an array or a comma-separated string.
-   *   Default: `RAFTLOCK_ENDPOINTS`.
+   * @param endpoints The servers as `host:port` or `[IPv6 address]:port`, in an array or a
+   *   comma-separated string. Default: `RAFTLOCK_ENDPOINTS`.
    */
   constructor(endpoints?: string | readonly string[], options?: ClientOptions);
-
-  // Each method that hands out a lock also has a signature with the plain `Lock`. That, and the extra type parameter, keep subclasses
-  // and mocks that provide only a `Lock` compiling. Callers never name it. A method's overloads must have identical type parameters, or
-  // TypeScript cannot infer the parameter types of a mock.
-  using<T, L extends HeldLock = AcquiredLock>(names: Names, work: HeldWork<T, L>): Promise<T>;
-  using<T, L extends HeldLock = AcquiredLock>(names: Names, options: LockOptions, work: HeldWork<T, L>): Promise<T>;
-  using<T, L extends HeldLock = AcquiredLock>(names: Names, work: Work<T>): Promise<T>;
-  using<T, L extends HeldLock = AcquiredLock>(names: Names, options: LockOptions, work: Work<T>): Promise<T>;
-  lock<L extends HeldLock = AcquiredLock>(names: Names, options?: LockOptions): Promise<L>;
-  lock<L extends HeldLock = AcquiredLock>(names: Names, options?: LockOptions): Promise<Lock>;
-  tryLock<L extends HeldLock = AcquiredLock>(names: Names, options?: LockOptions): Promise<L | null>;
-  tryLock<L extends HeldLock = AcquiredLock>(names: Names, options?: LockOptions): Promise<Lock | null>;
-  once<L extends { lock: any } = { lock: HeldLock }>(
-    name: string, options: OnceOptions, work: HeldWork<unknown, L["lock"]>,
-  ): Promise<boolean>;
-  once<L extends { lock: any } = { lock: HeldLock }>(name: string, options: OnceOptions, work: Work<unknown>): Promise<boolean>;
-  lead<T, L extends HeldLock = AcquiredLock>(names: Names, work: HeldWork<T, L>): Promise<T>;
-  lead<T, L extends HeldLock = AcquiredLock>(names: Names, options: LockOptions, work: HeldWork<T, L>): Promise<T>;
-  lead<T, L extends HeldLock = AcquiredLock>(names: Names, work: Work<T>): Promise<T>;
-  lead<T, L extends HeldLock = AcquiredLock>(names: Names, options: LockOptions, work: Work<T>): Promise<T>;
-  get(name: string, options?: { signal?: AbortSignal }): Promise<LockInfo>;
-  watch(name: string, options?: { signal?: AbortSignal }): AsyncGenerator<LockInfo, void, void>;
-  close(): Promise<void>;
-  [Symbol.asyncDispose](): Promise<void>;
 }
 
 /** The base class of all errors in this package. Tests can construct each of them. */
 export class RaftLockError extends Error {
-  /** A stable identifier made from the class name, such as `ERR_RAFTLOCK_NOT_ACQUIRED`. For this base class, it is `ERR_RAFTLOCK`. */
+  /**
+   * A stable identifier made from the class name, such as `ERR_RAFTLOCK_NOT_ACQUIRED`. For this
+   * base class, it is `ERR_RAFTLOCK`.
+   */
   code: string;
   /** The name, code and message, plus `holder` or `reason`. */
   toJSON(): { name: string; code: string; message: string };
@@ -380,7 +453,10 @@ export class LockLost extends RaftLockError {
   /** Why the lock was lost. The message has the details, such as each server's last error. */
   readonly reason: LossReason;
 }
-/** The work passed to `once` or `every` returned, but the done mark was not confirmed, or the work had been told to stop. */
+/**
+ * The work passed to `once` or `every` returned, but the done mark was not confirmed, or the work
+ * had been told to stop.
+ */
 export class MayRunAgain extends LockLost {}
 /** No server could serve the request in time. The message gives the cause for each server. */
 export class Unavailable extends RaftLockError {}

@@ -48,7 +48,7 @@ const SWEEP_INTERVAL = 1000;
 /** @typedef {{ signal?: AbortSignal }} CallOptions */
 /**
  * @template T
- * @typedef {import("../types.js").HeldWork<T>} Work
+ * @typedef {import("../types.js").Work<T>} Work
  */
 
 class Client {

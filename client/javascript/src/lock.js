@@ -1,4 +1,4 @@
-// The lock object that the application receives. `HeldLock` in types.d.ts documents it.
+// The lock object that the application receives. `Lock` in types.d.ts documents it.
 "use strict";
 const { demand, leaseTtl, metadataOf, retention } = require("./options.js");
 

@@ -31,7 +31,7 @@ const { env } = process;
 
 /** The state shared by all commands with the same ID. */
 class Task {
-  /** @type {import("raftlock").HeldLock | undefined} */
+  /** @type {import("raftlock").Lock | undefined} */
   lock;
   /** Aborts at `cancel`, `finish` and `fail`. */
   stop = new AbortController();
@@ -190,7 +190,7 @@ const commands = {
  * Reports every outcome but a skip, for which it returns false.
  * @param {Task} task
  * @param {string[]} words
- * @param {(given: import("raftlock").LockOptions, work: import("raftlock").HeldWork<void>) => Promise<boolean>} call
+ * @param {(given: import("raftlock").LockOptions, work: import("raftlock").Work<void>) => Promise<boolean>} call
  */
 async function job(task, words, call) {
   const { stubborn, ...given } = options(words);

@@ -13,7 +13,7 @@ const full = (/** @type {string} */ reason) => ({
 });
 
 describe("a job whose client is closed", TOGETHER, () => {
-  /** @type {Record<string, import("raftlock").HeldWork<unknown>>} */
+  /** @type {Record<string, import("raftlock").Work<unknown>>} */
   const observers = {
     "signal.aborted": (signal) => signal.aborted,
     "signal.throwIfAborted": (signal) => assert.throws(() => signal.throwIfAborted(), ClientClosed),
