@@ -32,7 +32,7 @@ async fn old_cluster(count: usize) -> (TestCluster, Upgraded) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_first_request_runs_under_the_newest_version_although_an_old_member_is_down() {
     let (mut cluster, upgraded) = old_cluster(3).await;
-    let request = LockRequest { ttl_ms: 10 * MINUTE_MS, ..lock("k", "ann") };
+    let request = LockRequest { ttl_seconds: 600, ..lock("k", "ann") };
     let granted = cluster.client(0).await.lock(request).await.unwrap().into_inner();
     assert_eq!((granted.success, granted.lease_version), (true, 0));
 

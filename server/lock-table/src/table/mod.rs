@@ -463,7 +463,7 @@ mod tests {
 
     #[test]
     fn the_state_machine_version_never_decreases() {
-        let mut table = configured();
+        let mut table = LockTable::new();
         assert_eq!(table.rules(), RULES_OLDEST);
         let newest = Batch { rules: RULES_NEWEST, ..Batch::new(5) };
         table.begin(newest.clone()).expect("a supported version");
