@@ -69,8 +69,8 @@ async fn assert_opens(release: &Path) {
     let mut before: Value =
         serde_json::from_slice(&std::fs::read(release.join("data.json")).expect("a file"))
             .expect("JSON");
-    // The first leader upgrades the state machine version of old data.
-    let recorded = before["rules"].as_u64().expect("a version");
+    // The first leader upgrades the state machine version of old data. The oldest has no record.
+    let recorded = before["rules"].as_u64().unwrap_or(1);
     before["rules"] = recorded.max((*RULES_SERVED.start()).into()).into();
 
     let mut processes = Processes::unpack(&release.join("data.tar.gz"), &[WITH_HISTORY]);

@@ -17,6 +17,18 @@ pub fn problem(member: &MemberStatus) -> Option<&'static str> {
     }
 }
 
+/// Returns `view` with each member's own report of its disk. The view has only the last ping's report,
+/// so it would advise a second restart of a server that has just been repaired.
+pub fn with_own_reports(view: &StatusResponse, statuses: &[ServerStatus]) -> StatusResponse {
+    let mut view = view.clone();
+    for own in statuses.iter().filter_map(own_member) {
+        if let Some(member) = view.members.iter_mut().find(|member| member.id == own.id) {
+            member.disk_problem.clone_from(&own.disk_problem);
+        }
+    }
+    view
+}
+
 /// The server's own entry in its list of members.
 pub fn own_member((_, response): &ServerStatus) -> Option<&MemberStatus> {
     let status = response.as_ref().ok()?;

@@ -107,7 +107,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
             .max_by_key(|status| status.term)
     };
     let disk_warnings = match view.or_else(any_view) {
-        Some(view) => disks::warnings(view, &statuses),
+        Some(view) => disks::warnings(&disks::with_own_reports(view, &statuses), &statuses),
         None => Vec::new(),
     };
     for warning in disk_warnings.into_iter().chain(latency::warnings(&statuses)) {

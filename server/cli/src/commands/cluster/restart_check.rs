@@ -51,6 +51,7 @@ pub async fn ask_again(mut target: Target, earlier: &[ServerStatus]) -> Vec<Serv
 /// is ready.
 pub fn objections(statuses: &[ServerStatus], first: Option<&str>) -> Vec<String> {
     let Some(view) = newest_view(statuses) else { return statuses.iter().map(in_words).collect() };
+    let view = disks::with_own_reports(view, statuses);
     let mut voters: Vec<_> = view.members.iter().filter(|member| member.role == "voter").collect();
     voters.sort_by_key(|voter| &voter.name);
     let guessed = status_by_elimination(&view.members, statuses);
@@ -257,6 +258,10 @@ mod tests {
                 members: members.split(' ').map(member).collect(),
                 ..Default::default()
             };
+            if word.ends_with('#') {
+                status.members[word[..1].parse::<usize>().expect("a digit") - 1].disk_problem =
+                    "stalled".to_owned();
+            }
             for missed in status
                 .members
                 .iter_mut()
@@ -324,6 +329,11 @@ mod tests {
     #[test]
     fn a_disk_problem_blocks_the_restart_of_the_other_voters() {
         assert_eq!(check("v1 v2 v3#", "1 2 3"), "voter n3 has a stalled disk");
+        assert_eq!(
+            check("v1 v2 v3", "1 2 3#"),
+            "voter n3 has a stalled disk",
+            "only the voter itself reports it"
+        );
         assert_eq!(check_with_first("v1 v2 v3#", "1 2 3", Some("n3")), "");
         assert!(check("v1 v2 v3~", "1 2 3").starts_with("voter n3 has a disk that is too slow"));
         assert_eq!(check("v1 v2 v3~ v4 v5", "1 2 3 4 5"), "");
