@@ -52,8 +52,8 @@ pub struct Target {
     /// `once`, `elect` and `hold`, $USER@HOST for `revoke` and `dashboard` if $USER is set, and
     /// otherwise cli-client.
     ///
-    /// Anyone who uses the same owner name can renew and release the locks that you acquired
-    /// with `lock`.
+    /// Anyone who passes the same owner name can renew and release the locks that you acquired
+    /// with `lock`. Without --id, only commands in the same session on the same host can.
     ///
     /// `run`, `once` and `elect` pass the owner name to their command in RAFTLOCK_ID.
     #[arg(
@@ -66,7 +66,7 @@ pub struct Target {
     pub id: String,
     /// Whether `id` was given.
     #[arg(skip)]
-    has_id: bool,
+    pub has_id: bool,
     /// Whether the servers were given on the command line.
     #[arg(skip)]
     pub is_named: bool,

@@ -82,9 +82,14 @@ impl<T, Wrong: fmt::Display> Visitor<'_> for AsText<T, Wrong> {
     }
 }
 
+/// Parses a fencing token. The servers would take 0, which no grant has, to mean any grant.
 pub fn fencing_token(text: &str) -> Result<u64, String> {
     let hint = "expected a fencing token, the number that `raftlock lock` prints; an auth token goes in RAFTLOCK_AUTH_TOKEN";
-    text.parse().map_err(|_| hint.to_owned())
+    match text.parse() {
+        Ok(0) => Err("a fencing token must be greater than 0".to_owned()),
+        Ok(token) => Ok(token),
+        Err(_) => Err(hint.to_owned()),
+    }
 }
 
 /// Parses `key=value`.

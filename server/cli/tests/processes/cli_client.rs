@@ -150,7 +150,7 @@ fn shared_holders_and_metadata_are_shown() {
     server.run(["lock", "r", "--shared", "--id", "b"]).exits(0);
     server.run(["lock", "r", "--id", "c"]).exits(75).complains(&["and 1 more"]);
     let shown = server.run(["get", "r"]).exits(0).stdout;
-    for text in ["has 2 holders", "cli-client", "shared", "host=a1 why=x=y"] {
+    for text in ["has 2 holders", "cli-client", "shared", "host=a1 ", " why=x=y"] {
         assert!(shown.contains(text), "{shown}");
     }
 }
@@ -320,7 +320,8 @@ fn an_unlock_without_a_response_reports_an_unknown_outcome() {
         std::io::copy(&mut stream, &mut std::io::sink())
     });
     let unlock =
-        finish(raftlock(["unlock", "a", "--token", "1", "--endpoints", &address])).exits(69);
+        finish(raftlock(["unlock", "a", "--id=ann", "--token=1", "--endpoints", &address]))
+            .exits(69);
     unlock.complains(&["unknown", "may have been released"]);
 }
 

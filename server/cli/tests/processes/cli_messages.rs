@@ -14,7 +14,7 @@ fn errors_use_the_callers_flags_and_units() {
         .complains(&["seeds: expected a list of strings"]);
     run("lock x --id a --ttl 510m").exits(0);
     run("lock done").exits(0);
-    run("unlock done --keep 733h --token 0").exits(0).complains(&["--token 0 matches any grant"]);
+    run("unlock done --keep 733h").exits(0);
     for command in ["unlock", "renew"] {
         run(&format!("{command} x"))
             .exits(75)

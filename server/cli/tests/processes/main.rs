@@ -42,6 +42,7 @@ mod cli_why;
 mod connect;
 mod copies;
 mod crash;
+mod defaults;
 mod fatal;
 mod floods;
 mod hostile;

@@ -31,16 +31,11 @@ pub struct Args {
     resource: String,
     /// Show only the holder with this fencing token. Exits with 75 if the fencing token does not
     /// currently hold the lock.
-    #[arg(long, value_name = "TOKEN", value_parser = above_zero)]
+    #[arg(long, value_name = "TOKEN", value_parser = values::fencing_token)]
     token: Option<u64>,
     /// Print the response as JSON.
     #[arg(long)]
     json: bool,
-}
-
-fn above_zero(token: &str) -> Result<u64, String> {
-    let token = values::fencing_token(token)?;
-    if token == 0 { Err("a fencing token must be greater than 0".to_owned()) } else { Ok(token) }
 }
 
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {

@@ -4,10 +4,12 @@
 //! later invocation.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raftlock_proto::v1::{LockRequest, LockResponse, Mode, UnlockRequest};
 
+use super::caller;
 use crate::args::lease::{HoldArgs, LeaseArgs};
 use crate::args::target::Target;
 use crate::args::values;
@@ -48,8 +50,7 @@ pub struct Args {
     wait: Duration,
     #[command(flatten)]
     hold: HoldArgs,
-    /// Print the response as JSON. If the lock is not acquired, `fencing_token` is the holder's, so
-    /// never pass it to `unlock`.
+    /// Print the response as JSON. If the lock is not acquired, `fencing_token` is the holder's.
     #[arg(long)]
     json: bool,
 }
@@ -63,6 +64,11 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         None if args.hold.shared => (Mode::Shared, (0, 0)),
         None => (Mode::Exclusive, (0, 0)),
     };
+    let mut metadata = BTreeMap::from_iter(args.hold.metadata);
+    if !target.has_id {
+        metadata.insert(caller::KEY.to_owned(), caller::current());
+    }
+
     let request = LockRequest {
         resource_id: resource.clone(),
         client_id: target.id.clone(),
@@ -71,7 +77,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         permits,
         capacity,
         request_id: format!("{:032x}", rand::random::<u128>()),
-        metadata: args.hold.metadata.into_iter().collect(),
+        metadata,
         ..LockRequest::default()
     };
 
@@ -117,6 +123,17 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         let wait = print::brief(wait);
         return Err(Failure::Usage(format!(
             "--wait must be at most {limit}, got {wait}; `raftlock run` can wait longer"
+        )));
+    }
+
+    if let Err(calls::NoResponse::Rejected(status)) = &result
+        && !target.has_id
+        && status.message().starts_with("metadata")
+    {
+        return Err(Failure::Usage(format!(
+            "{}; without --id, the metadata includes the entry {}, so pass a unique --id",
+            status.message(),
+            caller::KEY
         )));
     }
 

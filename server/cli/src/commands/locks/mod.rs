@@ -1,5 +1,6 @@
 //! Commands that acquire, release, inspect and revoke locks with unary calls.
 
+mod caller;
 pub mod get;
 pub mod history;
 pub mod list;

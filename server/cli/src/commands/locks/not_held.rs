@@ -35,11 +35,3 @@ fn reworded(name: &str, id: &str, message: &str) -> Option<String> {
     };
     Some(format!("Lock not held by you: {name} is held by {owner} for another {left}{hint}"))
 }
-
-pub fn warn_of_zero(token: Option<u64>) {
-    if token == Some(0) {
-        print::aside(
-            "warning: --token 0 matches any grant that --id holds, even one that another process acquired",
-        );
-    }
-}

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use raftlock_proto::v1::{RenewRequest, RenewResponse};
 
+use super::caller::Grant;
 use super::{lock, not_held};
 use crate::args::lease::LeaseArgs;
 use crate::args::target::Target;
@@ -26,8 +27,8 @@ Examples:
 
 /// Renew the lease on a lock that you hold.
 ///
-/// The lease restarts from now. Use the same --id that acquired the lock. Exits with 75 if you do
-/// not hold the lock.
+/// The lease restarts from now. Use the same --id that acquired the lock. Without --id, run the
+/// command in the same shell session. Exits with 75 if you do not hold the lock.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
@@ -36,7 +37,7 @@ pub struct Args {
     /// Extend the lease to at least --ttl, but never shorten it.
     #[arg(long)]
     extend_only: bool,
-    /// Renew the lock only if it is held under this fencing token. Without this flag, or with 0,
+    /// Renew the lock only if it is held under this fencing token. Without this flag,
     /// renews whichever grant --id currently holds.
     #[arg(long, value_name = "TOKEN", value_parser = values::fencing_token)]
     token: Option<u64>,
@@ -47,13 +48,18 @@ pub struct Args {
 
 /// Renews the lock, or reports that it is not held.
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
-    not_held::warn_of_zero(args.token);
     let LeaseArgs { resource, ttl } = args.lease;
+    let grant = match target.has_id {
+        true => None,
+        false => Some(Grant::find(&resource, args.token, target).await?),
+    };
+    let token = grant.as_ref().map(Grant::token).or(args.token);
+
     let ttl_ms = lock::millis(ttl.unwrap_or_default());
     let hold = RenewRequest {
         resource_id: resource.clone(),
         client_id: target.id.clone(),
-        fencing_token: args.token.unwrap_or(0),
+        fencing_token: token.unwrap_or(0),
         ..RenewRequest::default()
     };
 
@@ -77,10 +83,11 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     } else if response.success {
         print::line(format_args!("{message}: {name} for {left}"))?;
     }
-    match response.success {
-        true => Ok(()),
-        false => Err(not_held::explain(name, &target.id, message)),
+    if response.success {
+        return Ok(());
     }
+    let denial = grant.and_then(|grant| grant.denial(name, &target.id));
+    Err(denial.unwrap_or_else(|| not_held::explain(name, &target.id, message)))
 }
 
 /// Extends the lease to learn its version, and then sets the TTL conditionally on that version.

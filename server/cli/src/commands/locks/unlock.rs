@@ -3,8 +3,10 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use raftlock_proto::v1::{LockHolder, UnlockRequest, UnlockResponse};
+use raftlock_proto::limits::{KEEP_MAX, KEEP_MIN};
+use raftlock_proto::v1::{UnlockRequest, UnlockResponse};
 
+use super::caller::{self, Grant};
 use super::{get, lock, not_held};
 use crate::args::target::Target;
 use crate::args::values;
@@ -23,17 +25,15 @@ Examples:
 
 /// Release a lock that you hold.
 ///
-/// Use the same --id that acquired the lock. Exits with 75 if you do not hold the lock.
-///
-/// Give each script a unique --id. All callers share the default, so a script that failed to
-/// acquire the lock could release it while another script holds it.
+/// Use the same --id that acquired the lock. Without --id, run the command in the same shell session.
+/// Exits with 75 if you do not hold the lock.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
     /// Lock name.
     #[arg(value_name = "NAME")]
     resource: String,
-    /// Release the lock only if it is held under this fencing token. Without this flag, or with 0,
+    /// Release the lock only if it is held under this fencing token. Without this flag,
     /// releases whichever grant --id currently holds.
     #[arg(long, value_name = "TOKEN", value_parser = values::fencing_token)]
     token: Option<u64>,
@@ -56,11 +56,21 @@ pub struct Args {
 
 /// Releases the lock, or reports that it is not held.
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
-    not_held::warn_of_zero(args.token);
-    let token = match args.token {
-        Some(token) => Some(token),
-        None => token_held(&args.resource, target).await?,
+    let name = &args.resource;
+    let grant = match target.has_id {
+        true => None,
+        false => Some(Grant::find(name, args.token, target).await?),
     };
+    let token = match (&grant, args.token) {
+        (Some(grant), _) => Some(grant.token()),
+        (None, Some(token)) => Some(token),
+        (None, None) => token_held(name, target).await?,
+    };
+    if let Some(grant) = &grant
+        && (KEEP_MIN..=KEEP_MAX).contains(&args.keep)
+    {
+        grant.remove_caller(name, target).await;
+    }
 
     let request = UnlockRequest {
         resource_id: args.resource.clone(),
@@ -83,7 +93,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let unknown = format!("{} may have been released; check with `raftlock get`", args.resource);
     let mut response = result.map_err(|reason| reason.into_failure(&unknown))?;
 
-    if is_retry.get() && !response.success && args.keep.is_zero() {
+    let may_have_held = matches!(grant, None | Some(Grant::Own(_)));
+    if is_retry.get() && may_have_held && !response.success && args.keep.is_zero() {
         let holders = get::holders(&args.resource, target).await?;
         let is_still_held = holders.iter().any(|held| Some(held.fencing_token) == token);
         if !is_still_held {
@@ -102,32 +113,19 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     } else if response.success {
         print::line(format_args!("{}: {}", response.message, args.resource))?;
     }
-    match response.success {
-        true => Ok(()),
-        false => Err(not_held::explain(&args.resource, &target.id, &response.message)),
+    if response.success {
+        return Ok(());
     }
+    let denial = grant.and_then(|grant| grant.denial(name, &target.id));
+    Err(denial.unwrap_or_else(|| not_held::explain(name, &target.id, &response.message)))
 }
 
 /// The fencing token with which --id holds the lock. Sending it keeps a retry from releasing a
 /// later grant. Returns `None` if --id holds no grant of this lock, or several. `Unlock` is then
 /// sent without a fencing token, and the server reports the problem.
 async fn token_held(resource: &str, target: &Target) -> Result<Option<u64>, Failure> {
-    // A server with an ACL file reports the owner as PRINCIPAL/ID.
-    let is_mine = |holder: &LockHolder| {
-        let before = holder.owner.strip_suffix(target.id.as_str());
-        before.is_some_and(|before| before.is_empty() || before.ends_with('/'))
-    };
-
-    let mut held = match get::holders(resource, target).await {
-        Ok(holders) => holders.into_iter().filter(is_mine),
-        // Let the `Unlock` call report the missing permission, because its error is clearer.
-        Err(Failure::NotAllowed(_)) => return Ok(None),
-        Err(failure) => return Err(failure),
-    };
-
-    let Some(first) = held.next() else { return Ok(None) };
-    if held.next().is_some() {
-        return Ok(None);
-    }
-    Ok(Some(first.fencing_token))
+    Ok(match &caller::owners_grants(resource, target).await?[..] {
+        [grant] => Some(grant.fencing_token),
+        _ => None,
+    })
 }

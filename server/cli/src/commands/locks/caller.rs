@@ -1,0 +1,136 @@
+//! Tells apart the scripts that share the default owner name.
+//!
+//! Without `--id`, every script is `cli-client`, so the server would let one release or renew
+//! another's lock. `lock` therefore records its *caller* in the grant's metadata: the host and the
+//! session. `unlock` and `renew` then send the fencing token of their own caller's grant.
+//!
+//! The parent process would be a worse identity: it differs under `$(…|…)`, `make` and `timeout`.
+
+use raftlock_proto::v1::{AnnotateRequest, LockHolder, Mode};
+use raftlock_server::host;
+
+use super::get;
+use crate::args::target::Target;
+use crate::output::failure::Failure;
+use crate::rpc::calls;
+
+/// The metadata key of the caller.
+pub const KEY: &str = "raftlock-caller";
+
+/// A fencing token that no grant has. With it, a call changes nothing, and the server says why the
+/// lock is not held. Without a fencing token, the call could act on a grant made since our read.
+const NO_GRANT: u64 = u64::MAX;
+
+/// This process's caller, as `HOST:SESSION_ID`.
+pub fn current() -> String {
+    format!("{}:{}", host::host_name(), session_id())
+}
+
+#[cfg(unix)]
+fn session_id() -> i32 {
+    // SAFETY: reads the session of this process, and touches no memory.
+    unsafe { libc::getsid(0) }
+}
+
+/// Windows has no such sessions, so all scripts of a host are one caller.
+#[cfg(not(unix))]
+fn session_id() -> i32 {
+    0
+}
+
+/// The grant that an `unlock` or `renew` without `--id` means.
+pub enum Grant {
+    /// It is this caller's, or has no caller because it was not acquired by `raftlock lock`.
+    Own(Box<LockHolder>),
+    /// Another caller has it.
+    Foreign { caller: String },
+    /// The owner has no such grant.
+    Missing,
+}
+
+impl Grant {
+    /// Finds the grant among the lock's holders. `token` is the value of `--token`, which is no
+    /// proof of ownership: a failed `lock --json` prints the holder's fencing token.
+    pub async fn find(name: &str, token: Option<u64>, target: &Target) -> Result<Grant, Failure> {
+        let mut grants = owners_grants(name, target).await?;
+        grants.retain(|grant| token.is_none_or(|token| token == grant.fencing_token));
+
+        let me = current();
+        let acquired_by = |caller: Option<&String>| {
+            Vec::from_iter(grants.iter().filter(|grant| grant.metadata.get(KEY) == caller))
+        };
+        let mut own = acquired_by(Some(&me));
+        if own.is_empty() {
+            own = acquired_by(None);
+        }
+
+        match own[..] {
+            [grant] => Ok(Grant::Own(Box::new(grant.clone()))),
+            [] => Ok(match grants.iter().find_map(|grant| grant.metadata.get(KEY)) {
+                Some(caller) => Grant::Foreign { caller: caller.clone() },
+                None => Grant::Missing,
+            }),
+            _ => Err(Failure::Usage(format!(
+                "you hold {name} {} times; pass --token with the fencing token of one grant",
+                own.len()
+            ))),
+        }
+    }
+
+    /// The fencing token to send.
+    pub fn token(&self) -> u64 {
+        match self {
+            Grant::Own(grant) => grant.fencing_token,
+            Grant::Foreign { .. } | Grant::Missing => NO_GRANT,
+        }
+    }
+
+    /// The error for a grant that another caller has.
+    pub fn denial(&self, name: &str, id: &str) -> Option<Failure> {
+        let Grant::Foreign { caller } = self else { return None };
+        Some(Failure::NotAcquired(format!(
+            "Lock not held by you: {name} was acquired by {id} at {caller} (host and session), and you are at {}; \
+             if that was you, add `--id {id}` this once",
+            current()
+        )))
+    }
+
+    /// Removes the caller from a grant's metadata, which its done mark would keep. A failure is
+    /// ignored, because the mark matters more.
+    pub async fn remove_caller(&self, name: &str, target: &Target) {
+        let Grant::Own(grant) = self else { return };
+        let mut metadata = grant.metadata.clone();
+        if metadata.remove(KEY).is_none() || grant.mode() != Mode::Exclusive {
+            return;
+        }
+
+        let request = AnnotateRequest {
+            resource_id: name.to_owned(),
+            client_id: target.id.clone(),
+            fencing_token: grant.fencing_token,
+            sequence: 1,
+            metadata,
+        };
+        let annotate = async |mut attempt: calls::Attempt| {
+            let request = attempt.request(request.clone());
+            attempt.client.annotate(request).await
+        };
+        let _ = calls::once(target, annotate).await;
+    }
+}
+
+/// The grants of a lock whose owner is `--id`. Empty without the permission to read the lock: the
+/// call that follows reports that more clearly.
+pub async fn owners_grants(name: &str, target: &Target) -> Result<Vec<LockHolder>, Failure> {
+    let mut holders = match get::holders(name, target).await {
+        Err(Failure::NotAllowed(_)) => Vec::new(),
+        holders => holders?,
+    };
+
+    // A server with an ACL file reports the owner as PRINCIPAL/ID.
+    holders.retain(|holder| {
+        let before = holder.owner.strip_suffix(target.id.as_str());
+        before.is_some_and(|before| before.is_empty() || before.ends_with('/'))
+    });
+    Ok(holders)
+}

@@ -1,0 +1,4 @@
+//! With default settings, the obvious use gives the right result, or fails with a message that
+//! names the remedy.
+
+mod owner;

@@ -1,0 +1,67 @@
+//! Scripts that share the default owner name cannot act on each other's locks.
+
+use std::os::unix::process::CommandExt;
+
+use serde_json::json;
+
+use crate::cli_support::{Done, Server, finish, sh};
+
+/// Runs a command in a session of its own, like another login or cron job.
+fn elsewhere(server: &Server, line: &str) -> Done {
+    let mut command = server.command(line.split(' '));
+    // SAFETY: between fork and exec the closure calls only setsid(2), which is async-signal-safe.
+    unsafe { command.pre_exec(|| Ok(rustix::process::setsid().map(drop)?)) };
+    finish(command)
+}
+
+#[test]
+fn a_script_that_was_denied_a_lock_can_neither_release_nor_renew_it() {
+    let server = Server::start();
+    server.run(["lock", "job", "--ttl=1h"]).exits(0);
+
+    let token = elsewhere(&server, "lock job --json").exits(75).json()["fencing_token"].clone();
+    for command in ["unlock", "renew"] {
+        for flag in [String::new(), format!(" --token={token}")] {
+            let line = format!("{command} job{flag}");
+            elsewhere(&server, &line).exits(75).complains(&["add `--id cli-client` this once"]);
+        }
+        elsewhere(&server, &format!("{command} job --token=0")).exits(2);
+    }
+
+    server.run(["renew", "job"]).exits(0);
+    elsewhere(&server, "unlock job --id=cli-client").exits(0);
+}
+
+#[test]
+fn one_shell_is_one_caller_in_pipelines_and_under_wrappers() {
+    let server = Server::start();
+    let mut script = sh("set -e; out=$(raftlock lock my-resource | cat); timeout 60 raftlock renew my-resource
+        raftlock unlock my-resource; raftlock lock -ttl 60 my-resource; (raftlock unlock my-resource)");
+    script.env("RAFTLOCK_ENDPOINTS", &server.address);
+    finish(script).exits(0);
+}
+
+#[test]
+fn each_caller_releases_its_own_share_of_a_shared_lock() {
+    let server = Server::start();
+    let theirs = elsewhere(&server, "lock catalog --shared --ttl=1h --json").exits(0).json();
+    server.run(["lock", "catalog", "--shared"]).exits(0);
+
+    server.run(["unlock", "catalog"]).exits(0);
+    server.run(["unlock", "catalog"]).exits(75);
+    let lock = server.run(["get", "catalog", "--json"]).json();
+    assert_eq!(lock["holders"][0]["fencing_token"], theirs["fencing_token"]);
+}
+
+#[test]
+fn the_caller_leaves_the_users_metadata_alone() {
+    let server = Server::start();
+    server.run(["lock", "job", "--metadata=caller=ann"]).exits(0);
+    server.run(["unlock", "job", "--keep=1h"]).exits(0);
+    let mark = server.run(["get", "job", "--json"]).json();
+    assert_eq!(mark["holders"][0]["metadata"], json!({ "caller": "ann" }));
+
+    let largest = format!("--metadata=k={}", "x".repeat(4_095));
+    server.run(["lock", "large", &largest]).exits(2).complains(&["pass a unique --id"]);
+    server.run(["lock", "large", &largest, "--id=ann"]).exits(0);
+}
