@@ -2,7 +2,7 @@
 //! ordered by the holder's sequence numbers.
 
 use raftlock_harness::cluster::TestCluster;
-use raftlock_proto::v1::{AnnotateRequest, GetLockRequest};
+use raftlock_proto::v1::{AnnotateRequest, GetLockRequest, LockRequest};
 use tonic::Code;
 
 use crate::raw::lock;
@@ -23,13 +23,14 @@ async fn a_delayed_update_overwrites_nothing_even_under_the_next_leader() {
     let mut cluster = TestCluster::start(3).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     let mut client = cluster.client(follower).await;
-    let token = client.lock(lock("k", "ann")).await.expect("free").into_inner().fencing_token;
+    let request = LockRequest { request_id: "1".into(), ..lock("k", "ann") };
+    let token = client.lock(request.clone()).await.expect("free").into_inner().fencing_token;
     assert!(client.annotate(update(token, 2)).await.expect("a response").into_inner().success);
 
     cluster.stop(leader).await;
     let mut client = cluster.client(cluster.leader().await).await;
     assert!(client.annotate(update(token, 1)).await.expect("a response").into_inner().success);
-    assert!(client.lock(lock("k", "ann")).await.expect("a response").into_inner().success);
+    assert!(client.lock(request).await.expect("a response").into_inner().success);
     assert!(!client.annotate(update(token + 1, 3)).await.expect("a response").into_inner().success);
     let state =
         client.get_lock(GetLockRequest { resource_id: "k".into(), ..Default::default() }).await;

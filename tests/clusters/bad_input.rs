@@ -546,7 +546,7 @@ async fn a_huge_or_malformed_grpc_timeout_means_no_deadline() {
     let cluster = TestCluster::start(3).await;
     for at in 0..3 {
         for deadline in ["99999999H", "99999999999H", "18446744073709551615S", "-1S", "H"] {
-            let mut request = tonic::Request::new(good("deadline"));
+            let mut request = tonic::Request::new(good(&format!("deadline-{at}-{deadline}")));
             request.metadata_mut().insert("grpc-timeout", deadline.parse().expect("ASCII"));
             let response = cluster.client(at).await.lock(request).await;
             assert!(response.expect("a follower passes it on").into_inner().success, "{deadline}");

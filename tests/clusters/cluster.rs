@@ -26,16 +26,13 @@ async fn every_server_handles_calls_and_reports_the_same_cluster_id() {
     for at in 0..3 {
         let mut client = cluster.client(at).await;
         let name = format!("job-{at}");
-        let response = client.lock(lock(&name, "worker-42")).await.expect("any server locks");
+        let request = LockRequest { request_id: "1".into(), ..lock(&name, "worker-42") };
+        let response = client.lock(request.clone()).await.expect("any server locks");
         ids.push(response.metadata().get("raftlock-cluster-id").expect("named").clone());
         let granted = response.into_inner();
         assert!(granted.success, "{granted:?}");
         assert_eq!(granted.message, "Lock acquired");
-        let again = client
-            .lock(lock(&name, "worker-42"))
-            .await
-            .expect("one client_id is one holder")
-            .into_inner();
+        let again = client.lock(request).await.expect("a retry").into_inner();
         assert_eq!((again.success, again.fencing_token), (true, granted.fencing_token));
         assert!(again.message.contains("already held by this client_id"), "{again:?}");
 

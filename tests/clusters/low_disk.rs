@@ -71,7 +71,8 @@ async fn a_server_low_on_disk_rejects_new_locks_and_serves_existing_ones() {
         TestCluster::start_on(1, |config| config.ballast_bytes = 1 << 20, disks.environment())
             .await;
     let mut client = cluster.client(0).await;
-    assert!(client.lock(lock("old", "a")).await.expect("granted").into_inner().success);
+    let old = LockRequest { request_id: "1".into(), ..lock("old", "a") };
+    assert!(client.lock(old.clone()).await.expect("granted").into_inner().success);
     let sdk = Client::connect(&cluster.endpoints()).await.expect("it serves");
     let held = sdk.lock("held").await.expect("granted");
     let mut stream = Stream::open(&cluster, 0).await;
@@ -106,7 +107,7 @@ async fn a_server_low_on_disk_rejects_new_locks_and_serves_existing_ones() {
 
     // A retry gets the grant of the original request. If it were rejected, the client would hold
     // the lock without knowing it.
-    let again = client.lock(lock("old", "a")).await.expect("a retry is accepted").into_inner();
+    let again = client.lock(old).await.expect("a retry is accepted").into_inner();
     assert!(again.success && again.message.contains("already held"), "{again:?}");
     assert_eq!(stream.session().await, session, "a retried open returns the same session");
     stream.say([acquire(session, 1, "first".into())]).await;

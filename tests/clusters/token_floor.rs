@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use raftlock_harness::cluster::TestCluster;
+use raftlock_proto::v1::LockRequest;
 
 use crate::raw::lock;
 
@@ -22,7 +23,8 @@ async fn restart_with(cluster: &mut TestCluster, token_floor: u64) {
 
 async fn token_of(cluster: &TestCluster, name: &str) -> u64 {
     let mut client = cluster.client(cluster.leader().await).await;
-    let granted = client.lock(lock(name, "ann")).await.expect("a response").into_inner();
+    let request = LockRequest { request_id: "1".into(), ..lock(name, "ann") };
+    let granted = client.lock(request).await.expect("a response").into_inner();
     assert!(granted.success, "{granted:?}");
     granted.fencing_token
 }

@@ -17,14 +17,14 @@ type Waiting = JoinHandle<Result<LockResponse, Status>>;
 /// Spawns a call to server `at` that waits for the lock `k`.
 async fn spawn_waiter(cluster: &TestCluster, at: usize, owner: &'static str) -> Waiting {
     let mut client = cluster.client(at).await;
-    let request = LockRequest { wait_ms: 300_000, ..lock("k", owner) };
+    let request = LockRequest { wait_ms: 300_000, request_id: "1".into(), ..lock("k", owner) };
     tokio::spawn(async move { Ok(client.lock(patient(request)).await?.into_inner()) })
 }
 
 /// Like [`spawn_waiter`], but retries while the server is unavailable.
 async fn spawn_retrying_waiter(cluster: &TestCluster, at: usize, owner: &'static str) -> Waiting {
     let mut client = cluster.client(at).await;
-    let request = LockRequest { wait_ms: 300_000, ..lock("k", owner) };
+    let request = LockRequest { wait_ms: 300_000, request_id: "1".into(), ..lock("k", owner) };
     tokio::spawn(async move {
         loop {
             match client.lock(patient(request.clone())).await {

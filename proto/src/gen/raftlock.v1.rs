@@ -31,7 +31,7 @@ pub struct LockRequest {
     pub capacity: u32,
     /// An optional idempotency key of up to 256 bytes. Use a new value for each acquisition and the same value for its retries. Requests with
     /// different values compete for the lock, even if they have the same `client_id`. For one minute after `Unlock`, a `Lock` call with the same
-    /// value is rejected with `REQUEST_ID_FINISHED`.
+    /// value is rejected with `REQUEST_ID_FINISHED`. Without a value, a call for an exclusive lock or for permits never counts as a retry.
     #[prost(string, tag = "9")]
     pub request_id: ::prost::alloc::string::String,
     /// Key-value pairs that `GetLock` shows with the holder. Keys and values may total up to 4 KiB.

@@ -152,6 +152,7 @@ impl RawClient {
             resource_id: name.to_owned(),
             client_id: client_id.to_owned(),
             ttl_seconds: 600,
+            request_id: "1".to_owned(),
             ..Default::default()
         };
         self.locks.lock(request).await.map(|response| response.into_inner())

@@ -5,6 +5,7 @@
 //! ```text
 //! call_options  a call's deadline, and whether it may be forwarded
 //! batch         runs each operation of a `Batch` call through this module
+//! request_id    keeps a `Lock` without a request ID from counting as a retry
 //! wait          keeps a waiting `Lock` in the queue across leader changes and long polls
 //! forward       sends requests from a follower to the leader, singly or as a batch
 //! ```
@@ -12,6 +13,7 @@
 pub mod batch;
 pub mod call_options;
 mod forward;
+mod request_id;
 mod wait;
 
 use std::pin::{Pin, pin};
@@ -41,26 +43,36 @@ impl UnaryCalls {
     pub async fn lock(
         &self,
         requester: &Requester,
-        request: v1::LockRequest,
+        mut request: v1::LockRequest,
         options: CallOptions<'_>,
     ) -> Result<v1::LockResponse, Status> {
         let name = request.resource_id.clone();
+        let can_retry = !request.request_id.is_empty();
+        let has_invented_id = request_id::invent_if_missing(&mut request);
         let machine = match self.raft.get() {
             Some(raft) if request.wait_ms > 0 => Some(raft.machine().clone()),
             _ => None,
         };
-        let mut call = WaitingCall { request, machine };
+        let mut call = WaitingCall { request, machine, can_retry };
 
         let response = async {
-            match self.admit(requester, &mut call).await? {
-                (_, Admitted::AsHolder(denial)) => {
+            let (access, admitted) = self.admit(requester, &mut call).await?;
+            let owner = has_invented_id.then(|| call.request.client_id.clone());
+
+            let mut response = match admitted {
+                Admitted::AsHolder(denial) => {
                     Box::pin(self.retry_as_holder(call.request, denial, options)).await
                 }
-                (access, _) if call.request.wait_ms > 0 => {
+                _ if call.request.wait_ms > 0 => {
                     Box::pin(wait::lock(&self.edge, requester, &access, call, options)).await
                 }
                 _ => Box::pin(self.try_lock(call.request, options)).await,
+            }?;
+
+            if let Some(owner) = owner {
+                request_id::explain_denial(&mut response, &owner);
             }
+            Ok(response)
         };
         redacted(requester, &name, while_known(requester, pin!(response)).await)
     }

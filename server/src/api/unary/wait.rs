@@ -55,6 +55,8 @@ pub struct WaitingCall {
     pub request: LockRequest,
     /// This server's state machine. `None` until the server belongs to a cluster.
     pub machine: Option<Machine>,
+    /// Whether the client knows the request ID, and so can reclaim its queue position.
+    pub can_retry: bool,
 }
 
 impl Guarded for WaitingCall {
@@ -104,9 +106,9 @@ pub async fn lock(
     call: WaitingCall,
     mut options: CallOptions<'_>,
 ) -> Result<LockResponse, Status> {
-    let WaitingCall { mut request, machine } = call;
+    let WaitingCall { mut request, machine, can_retry } = call;
     let id = (&request.client_id, &request.resource_id, &request.request_id);
-    let id = (access.limits_streams() && !request.request_id.is_empty())
+    let id = (access.limits_streams() && can_retry)
         .then(|| BuildHasherDefault::<DefaultHasher>::default().hash_one(id));
     let seems_available = access.limits_streams()
         && machine.zip(request.command()).is_some_and(|(machine, command)| {
@@ -132,7 +134,8 @@ pub async fn lock(
     let (response, expiry) = match requester {
         Requester::Trusted => (send(edge, &mut request, options).await?, None),
         Requester::Client(_) => {
-            Box::pin(send_while_permitted(edge, requester, &mut request, options)).await?
+            Box::pin(send_while_permitted(edge, requester, &mut request, can_retry, options))
+                .await?
         }
     };
 
@@ -153,6 +156,7 @@ async fn send_while_permitted(
     edge: &Edge,
     requester: &Requester,
     request: &mut LockRequest,
+    can_retry: bool,
     options: CallOptions<'_>,
 ) -> Result<(LockResponse, Option<AccessDenied>), Status> {
     let scope = LockRequest {
@@ -163,7 +167,7 @@ async fn send_while_permitted(
     let waiting = async {
         match requester.jwt() {
             None => Ok((send(edge, request, options).await?, None)),
-            Some(jwt) => Box::pin(send_until_expiry(edge, jwt, request, options)).await,
+            Some(jwt) => Box::pin(send_until_expiry(edge, jwt, request, can_retry, options)).await,
         }
     };
 
@@ -191,6 +195,7 @@ async fn send_until_expiry(
     edge: &Edge,
     jwt: &VerifiedJwt,
     request: &mut LockRequest,
+    can_retry: bool,
     options: CallOptions<'_>,
 ) -> Result<(LockResponse, Option<AccessDenied>), Status> {
     let mut last_poll = LockRequest { answer_ms: 1, ..request.clone() };
@@ -204,9 +209,8 @@ async fn send_until_expiry(
         denial = jwt.expired() => denial,
     };
 
-    // Without a request ID, the lock table could not tell that the last poll continues the
-    // first call.
-    if last_poll.request_id.is_empty() {
+    // Nobody would reclaim the queue position.
+    if !can_retry {
         return Err(status::access_denied(&denial));
     }
 

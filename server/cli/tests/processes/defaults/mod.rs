@@ -2,3 +2,4 @@
 //! names the remedy.
 
 mod owner;
+mod request_id;
