@@ -152,6 +152,11 @@ impl Signals {
         self.ending = Some(libc::SIGINT);
     }
 
+    /// The last termination signal that has been reported so far.
+    pub fn ending(&self) -> Option<i32> {
+        self.ending
+    }
+
     /// The last termination signal received. Waits briefly first: a service manager signals all
     /// processes of a service together, so this process may notice its command's exit before its
     /// own signal.

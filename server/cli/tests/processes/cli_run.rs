@@ -277,14 +277,14 @@ fn a_blocked_stderr_does_not_delay_the_release() {
 /// The grace period exists because the last process of a shell pipeline may still have output
 /// to write.
 #[test]
-fn leftover_processes_get_one_second_to_exit() {
+fn processes_that_a_failed_command_leaves_get_one_second_to_exit() {
     let server = Server::start();
     let script = "(trap 'date +%s%3N; exit' TERM; touch ready; while :; do sleep 0.05; done) & \
-                  until [ -e ready ]; do sleep 0.01; done; date +%s%3N";
+                  until [ -e ready ]; do sleep 0.01; done; date +%s%3N; exit 3";
     let dir = tempfile::tempdir().expect("a directory");
     let mut command = run_shell(&server, &[], script);
     command.current_dir(dir.path());
-    let printed = finish(command).exits(0).stdout;
+    let printed = finish(command).exits(3).stdout;
     let times_ms: Vec<u64> = printed.lines().map(|line| line.parse().expect("a time")).collect();
     assert!(matches!(times_ms[..], [exit, sigterm] if sigterm >= exit + 1_000), "{times_ms:?}");
 }

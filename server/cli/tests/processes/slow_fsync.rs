@@ -1,6 +1,7 @@
 //! Delays the fsyncs of real servers, by preloading `slow_fsync.c`.
 
 use std::fs::{self, File};
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -15,12 +16,7 @@ pub struct SlowFsync {
 impl SlowFsync {
     pub fn compile() -> SlowFsync {
         let dir = tempfile::tempdir().expect("a directory");
-        fs::write(dir.path().join("slow.c"), include_str!("slow_fsync.c")).expect("written");
-        let compiled = Command::new("cc")
-            .args(["-shared", "-fPIC", "-o", "slow.so", "slow.c"])
-            .current_dir(&dir)
-            .status();
-        assert!(compiled.expect("cc starts").success());
+        compile_library(include_str!("slow_fsync.c"), &dir.path().join("slow.so"));
         SlowFsync { delay: File::create(dir.path().join("delay")).expect("created"), dir }
     }
 
@@ -35,4 +31,13 @@ impl SlowFsync {
     pub fn set(&self, delay: Duration) {
         self.delay.set_len(delay.as_millis() as u64).expect("resized");
     }
+}
+
+/// Compiles C code into a library for `LD_PRELOAD`.
+pub fn compile_library(code: &str, library: &Path) {
+    let source = library.with_extension("c");
+    fs::write(&source, code).expect("written");
+    let compiled =
+        Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([library, &source]).status();
+    assert!(compiled.expect("cc starts").success());
 }

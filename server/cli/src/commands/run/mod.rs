@@ -8,6 +8,7 @@
 //! (`plan.rs`). If this process is killed, stopped or stuck, the watchdog sends the SIGKILL
 //! by itself.
 
+mod background;
 mod capacity;
 pub mod elect;
 mod lock;
@@ -34,7 +35,7 @@ use raftlock::{DEFAULT_TTL, Mode};
 use self::lock::CommandLock;
 use self::mode::PermitsArgs;
 use self::retention::Keep;
-use self::supervisor::{hold, watchdog_failed};
+use self::supervisor::{Exit, hold, watchdog_failed};
 pub use self::terminal::ctrl_c;
 use self::watchdog::Watchdog;
 pub use self::watchdog::kill_with_parent;
@@ -69,8 +70,10 @@ const EXAMPLES: &str = "Examples:
 /// owner in RAFTLOCK_ID. Signals are forwarded to CMD's process group. While waiting for the lock,
 /// `run` ignores SIGUSR1, SIGUSR2 and, unless it has a terminal, SIGHUP.
 ///
-/// Processes that CMD leaves behind have one second to exit. `run` then terminates them, including
-/// daemons, and releases the lock, so start daemons outside `run`. On Linux, `run` tracks all
+/// If CMD succeeds, `run` keeps the lock until the background tasks in CMD's process group have
+/// exited. After 10 minutes, it terminates them and exits with 1. Any other processes that CMD
+/// leaves behind have one second to exit. `run` then terminates them, including daemons, and
+/// releases the lock, so start daemons outside `run`. On Linux, `run` tracks all
 /// descendants of CMD; on other systems, only CMD's process group. `run` cannot terminate another
 /// user's processes, and holds the lock until they exit: use `sudo raftlock run …` instead of
 /// `raftlock run … -- sudo …`. Work that CMD starts elsewhere, such as a database statement or a
@@ -247,7 +250,10 @@ async fn run(
         Err(outcome) => return (outcome, false),
     };
 
-    let outcome = hold(args, ttl, &guard, &lock.outages, signals, watchdog).await;
+    let (outcome, overdue_tasks) = match hold(args, ttl, &guard, lock, signals, watchdog).await {
+        Ok(Exit { code, overdue_tasks }) => (Ok(code), overdue_tasks),
+        Err(failure) => (Err(failure), None),
+    };
     let asked_to_end = if lock.depends_on_signals() { signals.asked_to_end().await } else { None };
     if lock.stays_held(&outcome, asked_to_end) {
         // Dropping the guard would release the lock.
@@ -260,7 +266,8 @@ async fn run(
         // Poll `released` first, so that it sends its request even if a signal is pending.
         // Otherwise a job that succeeded might not be marked done.
         biased;
-        outcome = released => (outcome, false),
+        // `once` sets its mark despite overdue tasks, or every host would repeat the job.
+        outcome = released => (outcome.and_then(|code| overdue_tasks.map_or(Ok(code), Err)), false),
         signal = signals.next_to_stop_service() => (Ok(exit_code(128 + signal)), false),
     }
 }

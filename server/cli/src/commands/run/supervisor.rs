@@ -10,12 +10,15 @@
 //!   group, and reports Ctrl-C.
 
 use std::io;
+use std::ops::ControlFlow;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use raftlock::{GuardState, LockGuard, LostReason};
 use tokio::time::Instant;
 
+use super::background::{BackgroundTasks, Progress};
+use super::lock::CommandLock;
 use super::outages::Outages;
 use super::plan::{Next, Plan};
 use super::terminal::{self, JobControl, ctrl_c};
@@ -36,18 +39,25 @@ const KILLED: i32 = 128 + libc::SIGKILL;
 /// How often the command's processes are checked while they are being terminated.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// After the command exits, its leftover processes have this long to exit before they get SIGTERM.
-/// For example, in `cmd | tee log`, `tee` still has to write its last line.
+/// The command's leftover processes have this long to exit before they get SIGTERM. For example, a
+/// `tee` of its output still has to write its last line.
 const FINISH_LIMIT: Duration = Duration::from_secs(1);
+
+/// How a command has ended within its lease.
+pub struct Exit {
+    pub code: ExitCode,
+    /// Set if the command has succeeded, but its background tasks had to be terminated.
+    pub overdue_tasks: Option<Failure>,
+}
 
 pub async fn hold(
     args: &CommandArgs,
     ttl: Duration,
     guard: &LockGuard,
-    outages: &Outages,
+    lock: &CommandLock,
     signals: &mut Signals,
     mut watchdog: Watchdog,
-) -> Result<ExitCode, Failure> {
+) -> Result<Exit, Failure> {
     // Listen for SIGCHLD before the watchdog can exit, or its exit would be missed.
     signals.add_job_control_signals()?;
     if terminal::serves_own_group() {
@@ -111,8 +121,10 @@ pub async fn hold(
         hold_limit,
         cause: None,
         ttl,
-        outages,
+        outages: &lock.outages,
         checked,
+        awaits_tasks: lock.awaits_background_tasks(),
+        overdue_tasks: None,
     }
     .run()
     .await
@@ -166,11 +178,17 @@ struct Supervisor<'a> {
     outages: &'a Outages,
     /// When the lease was last found healthy, on the lease clock.
     checked: Duration,
+    /// Whether the background tasks of a successful command may finish.
+    awaits_tasks: bool,
+    overdue_tasks: Option<Failure>,
 }
 
 impl Supervisor<'_> {
-    async fn run(mut self) -> Result<ExitCode, Failure> {
-        let ended = self.wait_for_exit().await;
+    async fn run(mut self) -> Result<Exit, Failure> {
+        let mut ended = self.wait_for_exit().await;
+        if ended == Some(0) && self.awaits_tasks && self.signals.ending().is_none() {
+            ended = self.wait_for_tasks().await;
+        }
         // Determine whether the command exited within its lease, before doing anything slow.
         let held = self.guard.is_held();
         let why = self.why_not_renewed();
@@ -196,7 +214,9 @@ impl Supervisor<'_> {
         // Unkillable leftovers that outlast the maximum hold time fail the job.
         let is_in_time = held && !self.overtime_left().is_zero();
         match (ended, processes) {
-            (Some(code), Remaining::AllExited) if is_in_time => Ok(exit_code(code)),
+            (Some(code), Remaining::AllExited) if is_in_time => {
+                Ok(Exit { code: exit_code(code), overdue_tasks: self.overdue_tasks })
+            }
             (_, Remaining::Unknown) => {
                 // The watchdog was killed, so the command's descendants can no longer be tracked.
                 // Kill at least its process group. Only Linux kills the command along with the
@@ -215,46 +235,85 @@ impl Supervisor<'_> {
     /// be terminated now.
     async fn wait_for_exit(&mut self) -> Option<i32> {
         loop {
-            let Next::Run { at_most } = self.plan.next(self.guard.remaining()) else { return None };
-            // A renewal can succeed just after a pause in which the watchdog has killed the
-            // command. The pause is still the cause.
-            if !self.watchdog.has_killed() {
-                self.checked = self.watchdog.now();
-            }
-
-            let at_most = at_most.min(self.hold_time_left()?);
-            self.watchdog.kill_at(self.guard.remaining(), self.plan.watchdog_at());
-
-            tokio::select! {
-                report = self.reports.next() => match report.inspect(|&report| self.note(report)) {
-                    // This process was suspended and could not renew, so the watchdog killed the
-                    // command before the lease expired.
-                    Some(Message::Ended(KILLED)) | None if self.watchdog.has_killed() => {
-                        return None;
-                    }
-                    Some(Message::Ended(code)) => return Some(code),
-                    // The watchdog was killed, and the kernel killed the command.
-                    None => return Some(KILLED),
-                    Some(Message::Stopped(signal)) => {
-                        // After `timeout` or `kill %1`, the report is stale, and must not suspend
-                        // the job again.
-                        for request in self.signals.pending().await {
-                            self.handle(request);
-                        }
-                        self.job.command_stopped(signal);
-                    }
-                    Some(_) => {}
-                },
-                request = self.signals.next() => self.handle(request),
-                () = self.job.wake_again() => {}
-                _ = self.guard.lost() => {}
-                why = self.guard.revoked() => {
-                    self.cause = Some(format!("was revoked by {why}"));
-                    return None;
-                }
-                () = tokio::time::sleep(at_most.min(POLL_INTERVAL)) => {}
+            if let ControlFlow::Break(ended) = self.supervise(POLL_INTERVAL).await {
+                return ended;
             }
         }
+    }
+
+    /// Like [`Self::wait_for_exit`], for the background tasks of a command that has succeeded.
+    async fn wait_for_tasks(&mut self) -> Option<i32> {
+        let mut tasks = BackgroundTasks::of(self.tree);
+        loop {
+            let pause = match tasks.check() {
+                Progress::Finished => return Some(0),
+                Progress::Running(pause) => pause,
+                Progress::Overdue(error) => {
+                    self.overdue_tasks = Some(Failure::Other(error));
+                    return Some(0);
+                }
+            };
+
+            let step = self.supervise(pause).await;
+            // Tasks that the watchdog or a signal has terminated have not finished their work.
+            if step == ControlFlow::Break(None) || self.watchdog.has_killed() {
+                return None;
+            }
+            if let Some(signal) = self.signals.ending() {
+                return Some(128 + signal);
+            }
+            // The watchdog has exited. `terminate_all` finds out why.
+            if step.is_break() {
+                return Some(0);
+            }
+        }
+    }
+
+    /// Checks the lease, and handles the next report or signal, for at most `pause`. Breaks with
+    /// the result for [`Self::wait_for_exit`].
+    async fn supervise(&mut self, pause: Duration) -> ControlFlow<Option<i32>> {
+        let Next::Run { at_most } = self.plan.next(self.guard.remaining()) else {
+            return ControlFlow::Break(None);
+        };
+        // A renewal can succeed just after a pause in which the watchdog has killed the command.
+        // The pause is still the cause.
+        if !self.watchdog.has_killed() {
+            self.checked = self.watchdog.now();
+        }
+
+        let Some(hold_time_left) = self.hold_time_left() else { return ControlFlow::Break(None) };
+        self.watchdog.kill_at(self.guard.remaining(), self.plan.watchdog_at());
+
+        tokio::select! {
+            report = self.reports.next() => match report.inspect(|&report| self.note(report)) {
+                // This process was suspended and could not renew, so the watchdog killed the
+                // command before the lease expired.
+                Some(Message::Ended(KILLED)) | None if self.watchdog.has_killed() => {
+                    return ControlFlow::Break(None);
+                }
+                Some(Message::Ended(code)) => return ControlFlow::Break(Some(code)),
+                // The watchdog was killed, and the kernel killed the command.
+                None => return ControlFlow::Break(Some(KILLED)),
+                Some(Message::Stopped(signal)) => {
+                    // After `timeout` or `kill %1`, the report is stale, and must not suspend the
+                    // job again.
+                    for request in self.signals.pending().await {
+                        self.handle(request);
+                    }
+                    self.job.command_stopped(signal);
+                }
+                Some(_) => {}
+            },
+            request = self.signals.next() => self.handle(request),
+            () = self.job.wake_again() => {}
+            _ = self.guard.lost() => {}
+            why = self.guard.revoked() => {
+                self.cause = Some(format!("was revoked by {why}"));
+                return ControlFlow::Break(None);
+            }
+            () = tokio::time::sleep(at_most.min(hold_time_left).min(pause)) => {}
+        }
+        ControlFlow::Continue(())
     }
 
     /// Terminates all of the command's processes: sends SIGTERM after `patience`, and SIGKILL after

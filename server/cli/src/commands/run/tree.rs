@@ -28,7 +28,14 @@ pub struct Tree {
 pub struct Process {
     /// The `pid` argument for kill(2), which is negative for a group.
     id: i32,
+    group: i32,
     name: String,
+}
+
+impl Process {
+    fn is_listener(&self) -> bool {
+        self.name.as_bytes() == LISTENER_NAME.to_bytes()
+    }
 }
 
 impl Tree {
@@ -57,9 +64,23 @@ impl Tree {
     pub fn living(&self) -> Vec<Process> {
         let mut living = below(self.watchdog);
         if living.is_empty() && self.group_exists() {
-            living.push(Process { id: -self.group, name: String::new() });
+            living.push(Process { id: -self.group, group: self.group, name: String::new() });
         }
         living
+    }
+
+    /// The command's living processes that are still in its process group.
+    pub fn group_members(&self) -> Vec<Process> {
+        // This saves reading `/proc`.
+        if !self.group_exists() {
+            return Vec::new();
+        }
+
+        // Only Linux can tell the members from zombies.
+        let mut members =
+            if cfg!(target_os = "linux") { below(self.watchdog) } else { self.living() };
+        members.retain(|process| process.group == self.group && !process.is_listener());
+        members
     }
 
     /// Whether the command or one of its descendants leads this process group.
@@ -94,9 +115,7 @@ impl fmt::Display for Process {
 /// Formats a list of processes for a message. Names the first five, and counts the rest.
 pub fn names(processes: &[Process]) -> String {
     const NAMED_MAX: usize = 5;
-    let processes = Vec::from_iter(
-        processes.iter().filter(|process| process.name.as_bytes() != LISTENER_NAME.to_bytes()),
-    );
+    let processes = Vec::from_iter(processes.iter().filter(|process| !process.is_listener()));
 
     let mut names: Vec<String> =
         processes.iter().take(NAMED_MAX).map(ToString::to_string).collect();
@@ -175,10 +194,11 @@ fn with_parent(stat: &str) -> Option<(i32, Process)> {
     let fields: Vec<&str> = rest.split(' ').collect();
     let state = *fields.first()?;
     let parent = *fields.get(1)?;
+    let group = fields.get(2)?.parse().ok()?;
     let threads = *fields.get(17)?;
 
     let has_ended = state == "Z" && threads == "1";
-    let process = Process { id: id.parse().ok()?, name: name.to_owned() };
+    let process = Process { id: id.parse().ok()?, group, name: name.to_owned() };
     (!has_ended).then_some((parent.parse().ok()?, process))
 }
 

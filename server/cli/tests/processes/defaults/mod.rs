@@ -1,5 +1,6 @@
 //! With default settings, the obvious use gives the right result, or fails with a message that
 //! names the remedy.
 
+mod background_tasks;
 mod owner;
 mod request_id;
