@@ -79,8 +79,6 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: RAFTLOCK_BOOTSTRAP_EXPECT
               valueFrom: {configMapKeyRef: {name: raftlock-bootstrap, key: servers}}
-            - name: RAFTLOCK_VOTERS
-              valueFrom: {configMapKeyRef: {name: raftlock-bootstrap, key: servers}}
           ports:
             - {name: clients, containerPort: 50051}
             - {name: peers, containerPort: 50052}

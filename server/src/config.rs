@@ -80,7 +80,7 @@ pub struct Config {
     /// bootstraps a single-server cluster. If one seed resolves to several servers, count all of
     /// them: DNS may not list them all yet.
     pub bootstrap_expect: Option<usize>,
-    /// The number of voters in a cluster that this server bootstraps. Must be odd: 3 voters
+    /// The target number of voters in a cluster that this server bootstraps. Must be odd: 3 voters
     /// tolerate one failure, 5 tolerate two.
     pub voters: u32,
     /// The initial limits of a cluster that this server bootstraps. Limits are replicated, so an
@@ -156,6 +156,9 @@ pub const MEMBERS_MAX: usize = 64;
 /// The maximum number of voters. Every commit waits for a majority of them.
 pub const VOTERS_MAX: u32 = 9;
 
+/// The default number of voters in a new cluster. A cluster with fewer servers has fewer voters.
+pub const VOTERS_DEFAULT: u32 = 5;
+
 /// The default minimum election timeout.
 const ELECTION_MIN: Duration = Duration::from_millis(300);
 
@@ -196,7 +199,7 @@ impl Config {
             cluster_name: "raftlock".to_owned(),
             seeds: Vec::new(),
             bootstrap_expect: None,
-            voters: 3,
+            voters: VOTERS_DEFAULT,
             limits: Limits::standard(),
             default_ttl: Duration::from_secs(30),
             token_floor: 0,
@@ -211,6 +214,14 @@ impl Config {
             history_bytes: None,
             reflection: false,
         }
+    }
+
+    /// The number of voters for a user who has not chosen one: [`VOTERS_DEFAULT`], or as many as
+    /// possible of a larger `bootstrap_expect`.
+    pub fn default_voters(&self) -> u32 {
+        let expected = self.bootstrap_expect.unwrap_or_default().min(VOTERS_MAX as usize) as u32;
+        let servers = expected.max(VOTERS_DEFAULT);
+        if servers % 2 == 1 { servers } else { servers - 1 }
     }
 
     /// Validates the configuration. The error names the invalid setting.

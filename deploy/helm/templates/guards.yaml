@@ -53,12 +53,12 @@
   {{- fail "tls.certManager.enabled requires tls.certManager.issuerRef.name" }}
 {{- end }}
 {{- range .Values.extraArgs }}
-  {{- if regexMatch "^--(bootstrap-expect|voters|cluster-name|seeds|data-dir|node-name)(=|$)" . }}
+  {{- if regexMatch "^--(bootstrap-expect|cluster-name|seeds|data-dir|node-name)(=|$)" . }}
     {{- fail (printf "extraArgs must not contain %s, which the chart derives from replicas, clusterName and the pod" .) }}
   {{- end }}
 {{- end }}
 {{- range .Values.extraEnv }}
-  {{- if regexMatch "^RAFTLOCK_(BOOTSTRAP_EXPECT|VOTERS|CLUSTER_NAME|SEEDS|DATA_DIR|NODE_NAME)$" .name }}
+  {{- if regexMatch "^RAFTLOCK_(BOOTSTRAP_EXPECT|CLUSTER_NAME|SEEDS|DATA_DIR|NODE_NAME)$" .name }}
     {{- fail (printf "extraEnv must not contain %s, which the chart derives from replicas, clusterName and the pod" .name) }}
   {{- end }}
 {{- end }}

@@ -104,14 +104,12 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: POD_NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-            {{- range list "RAFTLOCK_BOOTSTRAP_EXPECT" "RAFTLOCK_VOTERS" }}
-            - name: {{ . }}
+            - name: RAFTLOCK_BOOTSTRAP_EXPECT
               {{- if $isSingle }}
               value: "1"
               {{- else }}
               valueFrom: {configMapKeyRef: {name: raftlock-bootstrap, key: servers}}
               {{- end }}
-            {{- end }}
             {{- range .Values.extraEnv }}
             - {{ toJson . }}
             {{- end }}

@@ -51,6 +51,7 @@ pub struct NodeBuilder {
     config: Config,
     extra: ExtraConfig,
     name: Option<String>,
+    voters: Option<u32>,
     environment: Environment,
 }
 
@@ -64,6 +65,7 @@ impl Node {
             config,
             extra: ExtraConfig::default(),
             name: None,
+            voters: None,
             environment: Environment::default(),
         }
     }
@@ -190,10 +192,10 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets the number of voters in a cluster that this server bootstraps. Must be odd: 3 voters
-    /// tolerate one failure, 5 tolerate two. Default: 3.
+    /// Sets the target number of voters in a cluster that this server bootstraps. Must be odd: 3
+    /// voters tolerate one failure, 5 tolerate two. Default: 5, or a larger `bootstrap_expect`.
     pub fn voters(mut self, voters: u32) -> NodeBuilder {
-        self.config.voters = voters;
+        self.voters = Some(voters);
         self
     }
 
@@ -294,6 +296,8 @@ impl NodeBuilder {
         if config.data_dir.as_os_str().is_empty() {
             return missing("data_dir");
         }
+
+        config.voters = self.voters.unwrap_or(config.default_voters());
 
         // Several servers may run on one host: the port tells them apart.
         let port = config.peer_listen.rsplit_once(':').map_or("", |(_, port)| port);

@@ -50,9 +50,7 @@ async fn two_rebuilt_voters_lead_to_the_quorum_loss_runbook() {
 
 #[tokio::test]
 async fn five_servers_with_three_voters_are_told_that_they_tolerate_one_failure() {
-    let cluster = Processes::start(5, &[]).await;
-    cluster.until_logged("set --voters 5 on every server").await;
-
+    let cluster = Processes::start(5, &["--voters=3"]).await;
     let noted = until_health_says(&cluster.endpoints(), "3 voters among its 5 servers").await;
     let noted = noted.exits(0).complains(&["tolerates 1 failure", "`raftlock members voters 5`"]);
     assert_eq!(noted.stdout.lines().count(), 5, "{noted:?}");

@@ -8,7 +8,7 @@
 //!   is still listed, as a dead member with the same name and address. Replace that member with
 //!   the learner.
 //! - With `--remove-dead-after`: replace a voter that has been dead for that long with a learner,
-//!   and remove a learner that has been dead for that long.
+//!   or else remove it if three voters remain. Remove a learner that has been dead for that long.
 //! - Promote learners up to the target number of voters, but only to an odd number. While a voter
 //!   is dead, no member is promoted or demoted just to reach the target.
 //! - Demote voters only if the operator asks for fewer, never just to get an odd number. If one of
@@ -121,8 +121,14 @@ impl ClusterView {
         }
 
         let voter = self.members.iter().filter(|member| member.voter).find(long_dead)?;
-        let successor = self.candidates().next()?;
-        Some(self.replaced(voter.id, successor.id, why))
+        if let Some(successor) = self.candidates().next() {
+            return Some(self.replaced(voter.id, successor.id, why));
+        }
+
+        // Servers that ran only for a while, as during a rollout, must not stay dead voters.
+        let mut voters = self.voters();
+        voters.remove(&voter.id);
+        (voters.len() >= 3).then(|| Change::Voters { voters, out: BTreeSet::from([voter.id]), why })
     }
 
     fn adjust_voter_count(&self) -> Option<Change> {
@@ -317,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn dead_members_are_removed_only_if_configured_and_voters_need_a_successor() {
+    fn dead_members_are_removed_only_if_configured_and_three_voters_remain() {
         let patient = |text: &str| {
             let mut view = view(3, text);
             view.remove_dead_after = Some(Duration::from_secs(30));
@@ -329,6 +335,8 @@ mod tests {
         assert_eq!(patient("v1 v2 v3!"), None, "no successor");
         assert_eq!(patient("v1 v2 v3! l4"), None, "no learner is caught up");
         assert_eq!(out(patient("v1 v2 v3 l4!")), [4]);
+        assert_eq!(voters(patient("v1 v2 v3 v4! v5!")), Some(vec![1, 2, 3, 5]));
+        assert_eq!(out(patient("v1 v2 v3 v5!")), [5]);
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use raftlock_proto::limits::KEEP_MIN;
 use raftlock_proto::v1::LockSummary;
 use raftlock_server::LastState;
+use raftlock_server::config::VOTERS_DEFAULT;
 
 use crate::args::values::EVERY_MIN;
 use crate::output::durations::brief_word;
@@ -14,9 +15,6 @@ use crate::output::{print, shell};
 
 /// How many locks are read at a time.
 const PAGE_SIZE: usize = 1_000;
-
-/// The default number of voters in a new cluster.
-const VOTERS_DEFAULT: u32 = 3;
 
 /// The commands, in the order in which they must run. Limits that are looser than the defaults come
 /// first, because the done marks may not fit within the defaults. Stricter limits come after the

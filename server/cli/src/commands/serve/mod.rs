@@ -102,7 +102,6 @@ fn start(
 ) -> Result<(), Failure> {
     let log_format = flags.log_format.or(file.log_format).unwrap_or(LogFormat::Text);
     let stay_when_failed = flags.stay_when_failed.or(file.stay_when_failed).unwrap_or(false);
-    let is_voters_set = flags.voters.or(file.voters).is_some();
 
     let invalid = |error: ConfigError| Failure::Usage(format!("--{error}"));
     let mut extra = extra_config(&file, &flags).map_err(invalid)?;
@@ -125,12 +124,6 @@ fn start(
 
     extra.log_control = Some(logging::start_adjustable(logging::SERVER_FILTER, log_format)?);
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-    if is_new
-        && !is_voters_set
-        && let Some(warning) = warnings::default_voters(&config)
-    {
-        tracing::warn!("{warning}");
-    }
     if let Some(warning) = warnings::long_election(config.election_max) {
         tracing::warn!("{warning}");
     }

@@ -99,11 +99,12 @@ pub struct ServeSettings {
     #[arg(long, value_name = "N")]
     #[serde(deserialize_with = "values::number")]
     bootstrap_expect: Option<usize>,
-    /// Number of voters in a new cluster: an odd number up to 9. Three voters tolerate one failure,
-    /// and five tolerate two. Default: 3.
+    /// Target number of voters in a new cluster: an odd number up to 9. Three voters tolerate one
+    /// failure, and five tolerate two. Further servers are learners. Default: 5, or a larger
+    /// --bootstrap-expect.
     #[arg(long, value_name = "N")]
     #[serde(deserialize_with = "values::number")]
-    pub voters: Option<u32>,
+    voters: Option<u32>,
     /// Lead only when no other server can, and transfer leadership as soon as one can. Use this for
     /// a tiebreaker in a distant region.
     #[arg(
@@ -363,6 +364,7 @@ pub fn layered(
 ) -> Result<Config, Failure> {
     let mut config = Config::new(host, "raftlock-data");
     config.http_listen = HttpListen::DefaultIfFree;
+    let voters = flags.voters.or(file.voters);
     file.lay_over(&mut config);
 
     let name = if flags.node_name.is_none() { compose.node_name()? } else { None };
@@ -370,6 +372,7 @@ pub fn layered(
     let hosts = hosts.unwrap_or_default();
     from_compose(name, &hosts).lay_over(&mut config);
     flags.lay_over(&mut config);
+    config.voters = voters.unwrap_or(config.default_voters());
 
     // Advertise this server's host from CLUSTER_NODES, if it is listed there. A container's own
     // host name may be a random ID, which other hosts cannot resolve and which changes when the
@@ -424,6 +427,17 @@ mod tests {
         assert_eq!((config.voters, config.seeds), (5, vec!["a".to_owned(), "b:1".to_owned()]));
         assert_eq!(config.default_ttl, Duration::from_secs(12));
         assert_eq!(config.listen, "127.0.0.1:50051");
+    }
+
+    #[test]
+    fn all_expected_servers_vote_unless_the_number_of_voters_is_set() {
+        let voters = |text: &str| {
+            let flags = ServeSettings::default();
+            layered(file(text), &ComposeEnv::default(), flags, "host").expect("valid").voters
+        };
+        let expecting = |servers| voters(&format!("bootstrap-expect = {servers}"));
+        assert_eq!([1, 3, 5, 6, 7, 8, 9, 64].map(expecting), [5, 5, 5, 5, 7, 7, 9, 9]);
+        assert_eq!(voters("bootstrap-expect = 7\nvoters = 3"), 3);
     }
 
     #[test]

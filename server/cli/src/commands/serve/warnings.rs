@@ -2,27 +2,11 @@
 
 use std::time::Duration;
 
-use raftlock_server::config::Config;
-
 use crate::output::durations::brief;
 
 /// No network or disk needs a longer election timeout, so a higher value was probably meant in
 /// milliseconds, which etcd uses.
 const ELECTION_MAX_PLAUSIBLE: Duration = Duration::from_secs(60);
-
-/// With this many servers, operators expect a cluster to tolerate two failures.
-const SERVERS_FOR_TWO_FAILURES: usize = 5;
-
-/// Warns that only three of five or more servers will vote, unlike in etcd and Consul. Call it only
-/// for a new server without `--voters`.
-pub fn default_voters(config: &Config) -> Option<String> {
-    let servers = config.bootstrap_expect.filter(|servers| *servers >= SERVERS_FOR_TWO_FAILURES)?;
-    Some(format!(
-        "only {} of the {servers} servers of a new cluster vote, so it tolerates only one failure. To \
-         tolerate two, set --voters 5 on every server, or run `raftlock members voters 5` after the bootstrap",
-        config.voters
-    ))
-}
 
 /// Warns if `election_max` was probably meant in milliseconds. A `kill -9` drill does not reveal
 /// this mistake, because followers notice a closed port immediately.

@@ -2,5 +2,6 @@
 //! names the remedy.
 
 mod background_tasks;
+mod membership;
 mod owner;
 mod request_id;
