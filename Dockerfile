@@ -1,6 +1,6 @@
 # The RaftLock server and command-line client.
 #   docker build -t raftlock .
-#   docker run -p 50051:50051 raftlock
+#   docker run -p 127.0.0.1:50051:50051 raftlock
 
 FROM rust:1.95-slim-bookworm AS build
 WORKDIR /src

@@ -1,7 +1,7 @@
 # A three-server cluster on one machine, for trying out RaftLock and testing failover:
 #   docker compose up --build
 #   raftlock status --endpoints localhost:5001,localhost:5002,localhost:5003
-# Only the client port is published. Anyone who can connect to the peer port (50052) can take control of the cluster.
+# Only the client port is published, and only to this machine. Anyone who can connect to the peer port (50052) can take control of the cluster.
 
 x-node: &node
   # No shared `image` name: with the containerd image store, parallel builds of one tag can fail.
@@ -29,19 +29,19 @@ services:
     <<: *node
     container_name: raftlock_node1
     environment: {<<: *cluster, NODE_ID: "1"}
-    ports: ["5001:50051"]
+    ports: ["127.0.0.1:5001:50051"]
     volumes: ["node1:/var/lib/raftlock"]
   node2:
     <<: *node
     container_name: raftlock_node2
     environment: {<<: *cluster, NODE_ID: "2"}
-    ports: ["5002:50051"]
+    ports: ["127.0.0.1:5002:50051"]
     volumes: ["node2:/var/lib/raftlock"]
   node3:
     <<: *node
     container_name: raftlock_node3
     environment: {<<: *cluster, NODE_ID: "3"}
-    ports: ["5003:50051"]
+    ports: ["127.0.0.1:5003:50051"]
     volumes: ["node3:/var/lib/raftlock"]
 
 # Each server's log, vote and identity. `docker compose down` keeps these volumes; `down -v` deletes them.

@@ -33,6 +33,7 @@ use crate::raft::codec::Malformed;
 use crate::raft::handle::incoming::MessageRejected;
 use crate::raft::storage::snapshot;
 use crate::raft::{ChangeRejected, Leadership, RaftHandle};
+use crate::system::log_throttle::LogThrottle;
 
 /// The maximum number of snapshot replies queued for one peer. At the limit, this server stops
 /// reading chunks.
@@ -43,6 +44,9 @@ const REPLIES_QUEUED_MAX: usize = 64;
 /// than the follower's own timeout of 2 seconds.
 const SERVES_WITHIN: Duration = Duration::from_secs(1);
 
+/// A server whose join is rejected retries four times per second.
+const LOG_JOINS_EVERY: Duration = Duration::from_secs(60);
+
 /// The components that exist once this server belongs to a cluster.
 pub struct MemberContext {
     pub raft: RaftHandle,
@@ -52,6 +56,9 @@ pub struct MemberContext {
     pub members: Controller,
     /// Routes the requests of this server's clients to the leader.
     pub edge: Arc<Edge>,
+    /// Whether this server admits others as its cluster's sole member. False if anyone can reach
+    /// its peer port, and nothing says that it is meant to have peers.
+    pub may_grow: bool,
 }
 
 /// The `Peer` gRPC service.
@@ -62,12 +69,19 @@ struct Context {
     bootstrap: Arc<Bootstrap>,
     acl: Option<Arc<Acl>>,
     membership: OnceLock<MemberContext>,
+    rejected_joins: LogThrottle,
 }
 
 impl PeerService {
     /// Creates a service that handles only discovery, until [`PeerService::joined`] is called.
     pub fn new(bootstrap: Arc<Bootstrap>, acl: Option<Arc<Acl>>) -> Self {
-        PeerService(Arc::new(Context { bootstrap, acl, membership: OnceLock::new() }))
+        let rejected_joins = LogThrottle::new(LOG_JOINS_EVERY);
+        PeerService(Arc::new(Context {
+            bootstrap,
+            acl,
+            membership: OnceLock::new(),
+            rejected_joins,
+        }))
     }
 
     /// Records that this server is now a member of a cluster.
@@ -105,6 +119,24 @@ impl Context {
         let member = self.membership()?;
         let checked = member.links.guard.check_request(envelope).await;
         checked.map(|()| member).map_err(|rejection| member.rejection_status(&rejection))
+    }
+
+    /// Keeps a neighbor of a single server, such as another container, from copying its locks and
+    /// becoming a voter.
+    fn check_may_grow(&self, us: &MemberContext, joiner: &str) -> Result<(), Status> {
+        if us.may_grow || us.raft.membership().members.len() > 1 {
+            return Ok(());
+        }
+
+        let name = &self.bootstrap.me().1.name;
+        let message = format!(
+            "{name} runs alone with --insecure and without seeds, so it admits no other server. To add \
+             servers, restart {name} with --seeds set to the peer addresses of all servers"
+        );
+        if self.rejected_joins.pass().is_some() {
+            tracing::warn!(?joiner, "rejected a join: {message}");
+        }
+        Err(status::membership(&ChangeRejected::Not(message)))
     }
 
     /// Handles a Raft message that arrives before this server has a cluster. It may be the first
@@ -391,6 +423,8 @@ impl Peer for PeerService {
         let Some(peer::Member { id, node: Some(node) }) = request.member else {
             return Err(status::invalid("member: must identify the joining server"));
         };
+
+        self.0.check_may_grow(us, &node.name)?;
 
         let cluster_id = us.links.identity().cluster.to_bytes();
         let reply = match us.members.join(id, node).await {

@@ -136,6 +136,7 @@ impl NodeTask {
             links: links.clone(),
             members: members.clone(),
             edge: admin.edge.clone(),
+            may_grow: !config.insecure || !plan.seeds.is_empty(),
         });
         admin.bootstrap.on_joined_cluster();
         admin.edge.joined(outcome.cluster);

@@ -21,3 +21,30 @@ async fn five_servers_tolerate_two_failures() {
     cluster.leader().await;
     run(&cluster, "lock job").exits(0);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_insecure_single_server_admits_others_only_once_it_has_seeds() {
+    let mut cluster = Processes::alone();
+    cluster.servers[0].args.extend(["--insecure", "--node-name=n1"].map(String::from));
+    cluster.spawn_all().await;
+
+    let neighbor = cluster.add(0);
+    for at in [0, neighbor] {
+        let is_logged = async || cluster.log(at).contains("restart n1 with --seeds").then_some(());
+        eventually("the remedy is logged", is_logged).await;
+    }
+    assert_eq!(cluster.status(0).await.unwrap().members.len(), 1);
+
+    let seeds = format!("--seeds={},{}", cluster.servers[0].peer, cluster.servers[neighbor].peer);
+    cluster.servers[0].args.push(seeds);
+    cluster.restart_with(0, None).await;
+    assert_eq!(cluster.status(0).await.unwrap().members.len(), 2);
+}
+
+#[test]
+fn compose_publishes_its_ports_only_on_loopback() {
+    let compose = include_str!("../../../../../docker-compose.yml");
+    let ports =
+        Vec::from_iter(compose.lines().filter_map(|line| line.trim().strip_prefix("ports: ")));
+    assert_eq!(ports, [1, 2, 3].map(|node| format!(r#"["127.0.0.1:500{node}:50051"]"#)));
+}
