@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use raftlock::auth_token::is_this_machine;
+
 use super::{Environment, NodeError};
 use crate::config::{Config, ConfigError};
 use crate::peers::identity::Boot;
@@ -21,10 +23,12 @@ pub const STALE: &str = "stale";
 pub const REMOVED: &str = "removed";
 
 pub async fn open_store(config: &Config, environment: &Environment) -> Result<Store, StoreError> {
+    let has_public_port = config.public_port && !is_this_machine(&config.listen);
     let options = StoreOptions {
         vfs: environment.vfs.clone(),
         writer: environment.writer.clone(),
         allow_volatile: config.allow_volatile_data,
+        is_exposed: has_public_port || !is_this_machine(&config.peer_listen),
         ballast_bytes: config.ballast_bytes,
         ..StoreOptions::new(PathBuf::from(&config.data_dir))
     };

@@ -89,8 +89,12 @@ impl FileLocation {
             .map_err(denied(&options.dir, "resolving the directory's path"))?;
 
         let magic = file_system(&dir).map_err(denied(&dir, "detecting the file system type"))?;
-        match classify(magic, options.allow_volatile, dir.join(schema::RAFT.name).exists()) {
+        let has_data = super::has_data(&dir);
+        match classify(magic, options.allow_volatile, has_data) {
             Suitability::Fit => {}
+            Suitability::Overlay if options.is_exposed && !has_data && !options.allow_volatile => {
+                return Err(StoreError::Overlay { dir });
+            }
             Suitability::Overlay => tracing::warn!(
                 dir = %dir.display(),
                 "the data directory is on a container's overlay file system and will be lost with the \

@@ -98,6 +98,12 @@ pub enum StoreError {
     )]
     Volatile { dir: PathBuf, kind: &'static str },
 
+    /// The data directory would be lost with its container.
+    #[error(
+        "{dir} is on a container's overlay file system, so a new container would forget every lock: mount a volume there, or set `allow-volatile-data`"
+    )]
+    Overlay { dir: PathBuf },
+
     /// The data directory is on a file system with unreliable file locking and fsync.
     #[error("{dir} is on {kind}, where file locking and fsync are unreliable: use a local disk")]
     Remote { dir: PathBuf, kind: &'static str },

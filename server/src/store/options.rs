@@ -26,6 +26,9 @@ pub struct StoreOptions {
     /// Allow a data directory on tmpfs or ramfs. For demos and tests only: a reboot erases the
     /// vote, so the server could vote twice in one term.
     pub allow_volatile: bool,
+    /// Whether other hosts can reach the server. Its new data directory must then not be on a
+    /// container's overlay file system, unless `allow_volatile` is set.
+    pub is_exposed: bool,
     /// The size of the ballast file, which only reserves space. Deleting it on a full disk makes
     /// room for a final WAL checkpoint. 64 MiB in production; 0 disables it.
     pub ballast_bytes: u64,
@@ -56,6 +59,7 @@ impl StoreOptions {
             vfs: None,
             writer: WriterMode::Thread,
             allow_volatile: false,
+            is_exposed: false,
             ballast_bytes: 0,
             cache_bytes: CACHE_BYTES,
         }

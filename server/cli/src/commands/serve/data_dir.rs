@@ -1,11 +1,42 @@
-//! Detects data directory paths with unexpanded shell syntax, such as `--data-dir=~/locks`, or
-//! quotes or a comment from a settings file. Without this check, a server would create a directory
-//! with that literal name, and bootstrap a new cluster in it.
+//! Keeps a server from missing its data, and bootstrapping a new cluster in another directory:
+//! chooses the default data directory, and detects paths with unexpanded shell syntax.
 
-use std::path::Path;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
 
-/// Describes what is wrong with the path, and suggests the path that was probably meant. Returns
-/// `None` for an ordinary path.
+use etcetera::BaseStrategy;
+use raftlock_server::config::Config;
+
+use crate::output::failure::Failure;
+
+/// Used if it exists, relative to the working directory.
+const LOCAL: &str = "raftlock-data";
+
+/// The data directory of a server without `--data-dir`.
+///
+/// A new directory must not depend on the working directory, or a restart from another one would
+/// forget every lock. The user's state directory suits only the one standalone server that can have
+/// the default client address.
+pub fn default_for(config: &Config) -> Result<PathBuf, Failure> {
+    // An unreadable or empty directory counts too: skipping it could lead to unrelated data.
+    let local = Path::new(LOCAL).symlink_metadata();
+    if !local.is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+        return Ok(LOCAL.into());
+    }
+
+    let required = |why: &str| Failure::Usage(format!("--data-dir is required for {why}"));
+    if config.listen != Config::new("", "").listen || !config.seeds.is_empty() {
+        return Err(required("a server with --listen or --seeds"));
+    }
+
+    let user = etcetera::choose_base_strategy();
+    let user = user.map_err(|_| required("a user without a home directory"))?;
+    Ok(user.state_dir().unwrap_or_else(|| user.data_dir()).join("raftlock"))
+}
+
+/// Describes what is wrong with a path such as `--data-dir=~/locks`, or one with quotes or a comment
+/// from a settings file, and suggests the path that was probably meant. Returns `None` for an
+/// ordinary path.
 pub fn oddity(dir: &Path, home: Option<&str>) -> Option<String> {
     let name = dir.to_str()?;
     let comment = name.find(" #").or(name.find("\t#")).unwrap_or(name.len());

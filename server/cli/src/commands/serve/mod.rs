@@ -39,14 +39,14 @@ const EXAMPLES: &str = "Examples:
   # Run a single server for development
   raftlock serve
   # Bootstrap a three-server cluster with mTLS (run on each of n1, n2 and n3)
-  raftlock serve --seeds n1,n2,n3 --bootstrap-expect 3 --listen 0.0.0.0:50051 --peer-listen 0.0.0.0:50052 --tls /etc/raftlock/tls
+  raftlock serve --seeds n1,n2,n3 --bootstrap-expect 3 --data-dir /var/lib/raftlock --listen 0.0.0.0:50051 --peer-listen 0.0.0.0:50052 --tls /etc/raftlock/tls
   # Read the settings from a file
   raftlock serve --config /etc/raftlock/raftlock.toml";
 
 /// Run a server.
 ///
 /// Without flags, starts a single-server cluster on 127.0.0.1:50051 and stores its data in
-/// ./raftlock-data.
+/// ~/.local/state/raftlock.
 ///
 /// Flags override RAFTLOCK_* environment variables, which override the --config file. A TIME is a
 /// duration such as 300ms, 30s or 1h, or a number of seconds. BYTES is a number with an optional
@@ -105,8 +105,12 @@ fn start(
 
     let invalid = |error: ConfigError| Failure::Usage(format!("--{error}"));
     let mut extra = extra_config(&file, &flags).map_err(invalid)?;
-    let config = layered(file, &ComposeEnv::read()?, flags, &host::host_name())?;
+    let has_data_dir = flags.data_dir.is_some() || file.data_dir.is_some();
+    let mut config = layered(file, &ComposeEnv::read()?, flags, &host::host_name())?;
     config.validate().and_then(|()| extra.validate(&config)).map_err(invalid)?;
+    if !has_data_dir {
+        config.data_dir = data_dir::default_for(&config)?;
+    }
 
     let empty = empty.map(|path| format!("--config: {} is empty", path.display()));
     let home = std::env::var("HOME").ok();
@@ -261,6 +265,7 @@ fn is_disk(error: &StoreError) -> bool {
         | StoreError::Foreign { .. }
         | StoreError::InUse { .. }
         | StoreError::Volatile { .. }
+        | StoreError::Overlay { .. }
         | StoreError::Remote { .. }
         | StoreError::Closed
         | StoreError::Missing { .. }

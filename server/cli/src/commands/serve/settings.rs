@@ -25,9 +25,10 @@ pub struct ServeSettings {
     #[arg(long, value_name = "NAME")]
     node_name: Option<String>,
     /// Data directory. Must be on a local disk, and must not be shared with another server.
-    /// Default: ./raftlock-data.
+    /// Default: ./raftlock-data if it exists. Otherwise, a server with the default --listen and no
+    /// --seeds uses ~/.local/state/raftlock, and any other server needs this flag.
     #[arg(long, value_name = "DIR")]
-    data_dir: Option<PathBuf>,
+    pub data_dir: Option<PathBuf>,
     /// Address to listen on for client traffic. Default: 127.0.0.1:50051.
     #[arg(long, value_name = "HOST:PORT")]
     listen: Option<String>,
@@ -176,8 +177,8 @@ pub struct ServeSettings {
     #[arg(long, value_name = "TIME", value_parser = values::duration)]
     #[serde(deserialize_with = "values::time")]
     remove_dead_after: Option<Duration>,
-    /// Allow a data directory that does not survive a reboot, such as one on tmpfs. For tests and
-    /// demos only.
+    /// Allow a data directory that does not survive a reboot or a new container, such as one on
+    /// tmpfs. For tests and demos only.
     #[arg(
         long,
         value_name = "YES",

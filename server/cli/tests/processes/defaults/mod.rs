@@ -2,6 +2,7 @@
 //! names the remedy.
 
 mod background_tasks;
+mod data_dir;
 mod membership;
 mod owner;
 mod request_id;
