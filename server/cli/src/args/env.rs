@@ -125,6 +125,17 @@ pub fn unknown(program: &Command) -> Vec<String> {
     unknown
 }
 
+/// Describes the unknown variable `name` if it is a near miss of one that `command` reads.
+pub fn misspelling(name: &str, command: &Command) -> Option<String> {
+    // Two edits turn a short name into an unrelated word, such as TLS into TAG.
+    let is_near = |flag: &&str| {
+        let edits_max = if flag.len() < 8 { 1 } else { 2 };
+        strsim::damerau_levenshtein(name, &variable(flag)) <= edits_max
+    };
+    let meant = command.get_arguments().filter_map(Arg::get_long).find(is_near)?;
+    Some(format!("{name} is not a setting; did you mean {}?", variable(meant)))
+}
+
 fn add_flags(command: &Command, known: &mut BTreeSet<String>) {
     known.extend(command.get_arguments().filter_map(|arg| arg.get_long().map(variable)));
     command.get_subcommands().for_each(|command| add_flags(command, known));

@@ -23,6 +23,11 @@ fn parse_at(text: &str, now_ms: i64) -> Result<i64, String> {
         return Ok(now_ms - (now_ms - time).rem_euclid(DAY_MS));
     }
 
+    // Such a number of seconds would be over 115 days ago.
+    if text.parse().is_ok_and(|number: u64| number >= 10_000_000) {
+        return Err("a number means seconds ago, not a Unix time or a date; write a time such as 2026-01-31T02:13:00".to_owned());
+    }
+
     let ago = values::duration(text).map_err(|_| {
         "expected a duration such as 24h, or a time such as 02:13, 2026-01-31 or 2026-01-31T02:13:00+01:00; \
          times are in UTC unless they have a numeric offset"

@@ -1,7 +1,6 @@
 //! Parses durations, sizes and other values of the command line and of config files.
 
 use std::fmt;
-use std::io::Write;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -16,20 +15,38 @@ pub const EVERY_MIN: Duration = Duration::from_secs(12);
 
 /// Parses a duration such as `300ms`, `30s` or `1h 30m`. A bare number (`30`, `1.5`) is in seconds.
 ///
-/// `5M` means five months, which is rarely intended, so it causes a warning. The warning goes
-/// straight to stderr. The usual helper, `print::aside`, would start a thread, and `raftlock run`
-/// must stay single-threaded until it has forked.
+/// `5M` is rejected: it would mean five months, which is rarely intended.
 pub fn duration(text: &str) -> Result<Duration, String> {
+    let duration = duration_with_months(text)?;
+    if text.contains('M') {
+        let [minutes, months] = ["m", "month"].map(|unit| text.replace('M', unit));
+        return Err(format!("M is ambiguous: write {minutes} for minutes, or {months} for months"));
+    }
+    Ok(duration)
+}
+
+/// Like [`duration`], but accepts `M` for months. Only for a server setting in which that does no
+/// harm, because the server must be able to restart.
+pub fn duration_with_months(text: &str) -> Result<Duration, String> {
     let read = match text.trim().parse() {
         Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
         Err(_) => humantime::parse_duration(text.trim()).ok(),
     };
-    if read.is_some() && text.contains('M') {
-        let _ = writeln!(std::io::stderr(), "raftlock: {text}: M means months; use m for minutes");
-    }
     read.ok_or_else(|| {
         "expected a duration such as 300ms, 30s or 1h, or a number of seconds".to_owned()
     })
+}
+
+/// Parses an election timeout. No network or disk needs over a minute, so such a number without a
+/// unit was meant in milliseconds, which etcd uses.
+pub fn election_timeout(text: &str) -> Result<Duration, String> {
+    let text = text.trim();
+    if text.parse().is_ok_and(|seconds: f64| seconds > 60.0) {
+        return Err(format!(
+            "a number without a unit means seconds; for milliseconds, write {text}ms"
+        ));
+    }
+    duration(text)
 }
 
 /// Parses a TTL. The server checks the range too, but would treat anything below a millisecond as a
@@ -45,6 +62,16 @@ pub fn ttl(text: &str) -> Result<Duration, String> {
 /// Reads a duration from TOML.
 pub fn time<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
     from.deserialize_any(AsText(duration)).map(Some)
+}
+
+/// Reads a [`duration_with_months`] from TOML.
+pub fn time_with_months<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
+    from.deserialize_any(AsText(duration_with_months)).map(Some)
+}
+
+/// Reads an [`election_timeout`] from TOML.
+pub fn election_time<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
+    from.deserialize_any(AsText(election_timeout)).map(Some)
 }
 
 /// Reads a number of bytes from TOML.

@@ -80,7 +80,7 @@ pub struct Args {
 
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     #[cfg(unix)]
-    warn_of_null_stdin();
+    reject_null_stdin()?;
     let asked_to_end = asked_to_end()?.boxed_local().shared();
     let client = target.client().owner(target.owner()).default_ttl(args.ttl).lazy()?;
 
@@ -99,7 +99,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
 
     let acquired = tokio::select! {
         acquired = acquiring.clone() => acquired,
-        // Stdin closed or received input before the grant, as with `</dev/null`. Try once more
+        // Stdin closed or received input before the grant, as with `echo |`. Try once more
         // without waiting, so that the command still succeeds if the locks are free.
         () = asked_to_end.clone() => acquiring.wait(Duration::ZERO).await,
     };
@@ -189,16 +189,18 @@ fn asked_to_end() -> Result<impl Future<Output = ()>, Failure> {
     })
 }
 
-/// A script's background jobs get /dev/null as their stdin.
+/// With /dev/null as its stdin, `hold` would print a fencing token and release the locks at once. A
+/// script's background jobs get that stdin, and by default so does a child process in Go.
 #[cfg(unix)]
-fn warn_of_null_stdin() {
+fn reject_null_stdin() -> Result<(), Failure> {
     use std::os::unix::fs::MetadataExt as _;
     let device = |path| std::fs::metadata(path).map(|file| file.rdev()).ok();
     if device("/dev/stdin").is_some_and(|stdin| Some(stdin) == device("/dev/null")) {
-        print::aside(
-            "raftlock: stdin is /dev/null, so `hold` releases its locks immediately; in a script, use `raftlock run NAME -- CMD`",
-        );
+        return Err(Failure::Usage(
+            "stdin is /dev/null, but `hold` keeps its locks only while stdin is open; give it a pipe, or in a script, use `raftlock run NAME -- CMD`".to_owned(),
+        ));
     }
+    Ok(())
 }
 
 /// Blocks until stdin is closed or receives input.

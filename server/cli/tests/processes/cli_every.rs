@@ -93,10 +93,8 @@ fn an_invalid_min_gap_is_rejected_before_anything_runs() {
 #[test]
 fn a_start_so_old_that_the_next_run_is_due_gets_a_warning() {
     let server = Server::start();
-    for start in ["1798761600", "20270102", "21h"] {
-        let ran = every(&server, &format!("1d --started-at {start}"));
-        assert_eq!(ran.complains(&["--started-at", "already due", "seconds ago"]).stdout, "ran\n");
-    }
+    let ran = every(&server, "1d --started-at 21h");
+    assert_eq!(ran.complains(&["--started-at", "already due"]).stdout, "ran\n");
     let ran = every(&server, "1d --min-gap 22h --started-at 21h");
     assert!(!ran.stderr.contains("already due"), "{}", ran.stderr);
 }

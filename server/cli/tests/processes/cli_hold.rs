@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use raftlock_harness::proxy::Proxy;
 use serde_json::{Value, json};
 
-use crate::cli_support::{Running, Server, until};
+use crate::cli_support::{Done, Running, Server, finish, until};
 use crate::support::until_idle;
 
 /// Starts `hold` as an application would, with pipes for stdin and stdout.
@@ -17,6 +17,13 @@ fn hold(server: &Server, arguments: &[&str]) -> Running {
     let mut command = server.command(["hold"].iter().chain(arguments));
     command.stdin(Stdio::piped());
     Running::printing(command)
+}
+
+/// Runs `hold` with a pipe that is already closed.
+fn hold_briefly(server: &Server, arguments: &[&str]) -> Done {
+    let mut command = server.command(["hold"].iter().chain(arguments));
+    command.stdin(Stdio::piped());
+    finish(command)
 }
 
 fn next(held: &Running) -> Value {
@@ -30,9 +37,9 @@ fn lock(server: &Server, name: &str) -> Value {
 }
 
 #[test]
-fn without_stdin_hold_prints_one_line_and_releases() {
+fn with_a_closed_stdin_hold_prints_one_line_and_releases() {
     let server = Server::start();
-    let held = server.run(["hold", "x"]).exits(0);
+    let held = hold_briefly(&server, &["x"]).exits(0);
     assert_eq!(held.stdout.lines().count(), 1, "{held:?}");
     let held = held.json();
     assert_eq!(held["names"], json!(["x"]));
@@ -40,7 +47,7 @@ fn without_stdin_hold_prints_one_line_and_releases() {
     assert_eq!(lock(&server, "x")["free"], true);
     // With stdin already closed, `hold` does not wait for a lock that is held.
     server.run(["lock", "x", "--ttl", "60"]).exits(0);
-    server.run(["hold", "x"]).exits(75).complains(&["held by cli-client"]);
+    hold_briefly(&server, &["x"]).exits(75).complains(&["held by cli-client"]);
 }
 
 #[test]
@@ -175,6 +182,6 @@ fn invalid_arguments_are_rejected() {
     server.run(["hold"]).exits(2).complains(&["<NAME>"]);
     server.run(["hold", "x", "--ttl", "0"]).exits(2).complains(&["between 1s and 24h"]);
     server.run(["hold", "x", "--ttl", "25h"]).exits(2).complains(&["24h"]);
-    server.run(["hold", "x", "x"]).exits(2).complains(&["duplicate lock names"]);
+    hold_briefly(&server, &["x", "x"]).exits(2).complains(&["duplicate lock names"]);
     server.run(["hold", "x", "--shared", "--permits", "1/2"]).exits(2);
 }

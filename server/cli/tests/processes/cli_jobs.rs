@@ -120,7 +120,7 @@ fn a_job_that_shares_its_name_with_a_more_frequent_one_is_not_skipped_silently()
     run(&server, "once sync --every 15m -- true").exits(0);
     for flags in ["--every 1d", "--every 1d --started-at 5m"] {
         run(&server, &format!("once sync {flags} -- false"))
-            .exits(0)
+            .exits(1)
             .complains(&["skipped sync", "its own name"]);
     }
     run(&server, "once late --every 1d --started-at 15h -- true").exits(0);
@@ -132,12 +132,9 @@ fn a_job_that_shares_its_name_with_a_more_frequent_one_is_not_skipped_silently()
 }
 
 #[test]
-fn a_lock_name_after_the_dashes_gets_a_warning_if_it_is_a_command() {
+fn a_lock_name_may_follow_the_dashes_unless_it_is_a_command() {
     let server = Server::start();
-    run(&server, "once --every 1d -- env echo")
-        .exits(0)
-        .complains(&["using \"env\" as the lock name"]);
-    run(&server, "run -- /bin/sh echo").exits(0).complains(&["as the lock name"]);
+    run(&server, "run -- /bin/sh echo").exits(2).complains(&["which is a command"]);
     for intended in [
         "once --keep 1h -- restored true",
         "run -- -k echo",
@@ -219,11 +216,6 @@ fn a_waiter_reports_a_cluster_that_never_had_a_leader() {
         "true",
     ]));
     says(&waiter, "still waiting for k");
-}
-
-#[test]
-fn hold_says_that_it_holds_nothing_without_stdin() {
-    run(&Server::start(), "hold k").exits(0).complains(&["releases its locks immediately"]);
 }
 
 #[test]

@@ -194,16 +194,6 @@ fn a_daily_job_is_marked_done_for_20_hours() {
 }
 
 #[test]
-fn a_capital_m_gets_a_warning_that_it_means_months() {
-    let server = Server::start();
-    server
-        .run(["once", "x", "--keep", "5M", "--", "true"])
-        .exits(0)
-        .complains(&["5M: M means months"]);
-    assert_eq!(server.run(["once", "y", "--keep", "5m", "--", "true"]).exits(0).stderr, "");
-}
-
-#[test]
 fn revoking_the_done_mark_lets_the_job_run_again() {
     let server = Server::start();
     let run = || finish(once(&server, &[], "echo ran")).exits(0).stdout;

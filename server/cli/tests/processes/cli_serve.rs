@@ -162,16 +162,16 @@ fn a_comment_after_the_data_directory_does_not_bootstrap_a_cluster() {
 }
 
 #[test]
-fn a_misspelled_variable_is_logged_without_its_value() {
+fn an_unknown_variable_is_logged_without_its_value() {
     let data = tempfile::tempdir().expect("a directory");
     let mut command = serve(data.path());
     command
-        .env("RAFTLOCK_SEED", "n7")
+        .env("RAFTLOCK_NEIGHBOR", "n7")
         .env("RAFTLOCK_SERVICE_HOST", "10.0.0.7")
         .env("RAFTLOCK_VOTERS", "1");
     let server = Running::start(command);
     let line = server.line(|line| line.contains("misspelled").then(|| line.to_owned()));
-    assert!(line.contains("\"RAFTLOCK_SEED\"") && !line.contains("n7"), "{line}");
+    assert!(line.contains("\"RAFTLOCK_NEIGHBOR\"") && !line.contains("n7"), "{line}");
 }
 
 #[test]

@@ -61,19 +61,6 @@ async fn five_servers_with_three_voters_are_told_that_they_tolerate_one_failure(
 }
 
 #[tokio::test]
-async fn election_timeouts_in_etcds_milliseconds_cause_a_warning() {
-    let warning = ["--election-max is 2000s", "can take 1h 6m 40s", "write 2000ms"];
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    let file = dir.path().join("raftlock.toml");
-    std::fs::write(&file, "election-min = 1000\nelection-max = 2000\n").expect("written");
-    finish(raftlock(["check".as_ref(), file.as_os_str()])).exits(0).complains(&warning);
-
-    let cluster = Processes::start(1, &[&format!("--config={}", file.display())]).await;
-    cluster.until_logged(warning[0]).await;
-    health(&cluster.endpoints(), &[]).exits(0).complains(&warning);
-}
-
-#[tokio::test]
 async fn an_invalid_acl_file_blocks_the_restart_check_until_it_is_fixed() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let file = dir.path().join("auth.toml");

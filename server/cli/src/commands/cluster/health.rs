@@ -1,7 +1,5 @@
 //! `raftlock health`: for health checks of containers and load balancers.
 
-use std::time::Duration;
-
 use raftlock_proto::v1::StatusResponse;
 use serde_json::{Value, json};
 
@@ -9,7 +7,6 @@ use super::readiness::{in_words, is_healthy};
 use super::status::{self, ServerStatus};
 use super::{disks, latency, reloads, restart_check, tolerance};
 use crate::args::target::Target;
-use crate::commands::serve::warnings::long_election;
 use crate::output::failure::Failure;
 use crate::output::print;
 
@@ -175,7 +172,6 @@ fn no_new_locks(status: &StatusResponse) -> Option<&str> {
 fn own_warnings(server @ (_, response): &ServerStatus) -> Vec<String> {
     let Ok(status) = response else { return Vec::new() };
     let mut warnings = Vec::from_iter(timing_warning(server).map(str::to_owned));
-    warnings.extend(long_election(Duration::from_millis(status.election_max_ms)));
     warnings.extend(status.reload_failures.iter().map(reloads::warning));
     warnings
 }

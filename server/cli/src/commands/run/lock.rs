@@ -118,7 +118,7 @@ impl CommandLock {
     async fn not_acquired(&self, error: Error) -> Result<ExitCode, Failure> {
         match (&error, self.conflict_exit_code) {
             (Error::Done(done), _) if let AtEnd::Finish(keep) = self.at_end => {
-                skips::report(done, keep, self.clock.monotonic() - self.started);
+                skips::report(done, keep, self.clock.monotonic() - self.started)?;
                 Ok(ExitCode::SUCCESS)
             }
             // A wait that ends during an outage does not show that the lock is still held.

@@ -176,6 +176,7 @@ pub fn hold_while(
     at_end: AtEnd,
     target: Target,
 ) -> Result<ExitCode, Failure> {
+    skips::check_lock_name(&args)?;
     signals::defer_reloads();
     logging::start(logging::HOLDER_FILTER, LogFormat::Text)?;
 
@@ -191,13 +192,11 @@ pub fn hold_while(
     let watchdog_id = watchdog.id;
 
     mode::warn_of_ignored_variables(mode);
-    skips::warn_of_forgotten_name(&args);
     if let AtEnd::Finish(Keep::Every { schedule, backdated }) = at_end
         && backdated >= schedule.gap()
     {
         print::aside(format_args!(
-            "raftlock: --started-at is {} ago, so the next run is already due and other hosts may repeat the job \
-             (a plain number means seconds ago, not a Unix time or a date)",
+            "raftlock: --started-at is {} ago, so the next run is already due and other hosts may repeat the job",
             print::brief(backdated)
         ));
     }

@@ -39,8 +39,8 @@ const EXAMPLES: &str = "Examples:
 /// the job still run the rest of the line, which can replace a backup with an empty file. Without
 /// pipefail, a pipeline is marked done even if its first command fails.
 ///
-/// Exits with CMD's exit code on the host that ran CMD, with 0 if the job is already done (with a
-/// warning if that looks like a mistake), and with 75 if another host is still running the job
+/// Exits with CMD's exit code on the host that ran CMD, with 0 if the job is already done, with 1
+/// if the done mark seems to be another job's, and with 75 if another host is still running the job
 /// after --wait. Environment variables, signals and child processes are handled as in
 /// `raftlock run`.
 #[derive(Debug, clap::Args)]

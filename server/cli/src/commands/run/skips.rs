@@ -1,4 +1,4 @@
-//! Warns when a job is probably skipped by mistake. A routine skip is silent except on a terminal,
+//! Detects a job that is skipped by mistake. A routine skip is silent except on a terminal,
 //! because cron mails all output.
 
 use std::io::IsTerminal as _;
@@ -9,10 +9,12 @@ use raftlock::Done;
 
 use super::CommandArgs;
 use super::retention::Keep;
-use crate::output::print;
+use crate::output::failure::Failure;
+use crate::output::{print, shell};
 
-/// Reports that `once` skipped its job, `waited` after this process started.
-pub fn report(done: &Done, keep: Keep, waited: Duration) {
+/// Reports that `once` skipped its job, `waited` after this process started. Fails if the done mark is
+/// not this job's, so that a monitor notices that the job has not run.
+pub fn report(done: &Done, keep: Keep, waited: Duration) -> Result<(), Failure> {
     let name = &done.name;
     let owner = &done.owner;
     let next = print::in_utc(done.remaining);
@@ -28,29 +30,32 @@ pub fn report(done: &Done, keep: Keep, waited: Duration) {
             print::brief(last_run)
         ));
     } else if keep.is_mark_of_another_job(last_run + waited + done.remaining) {
-        print::aside(format_args!(
-            "raftlock: skipped {name}: {owner} marked it done only until {next}, so another job probably uses the same lock name; \
-             give each job its own name"
-        ));
+        return Err(Failure::Other(format!(
+            "skipped {name}: {owner} marked it done only until {next}, so another job probably uses the same lock name; \
+             give each job its own name. If you have changed --every or --keep, clear the mark with `{}`",
+            shell::command("revoke", name, "")
+        )));
     } else if std::io::stderr().is_terminal() {
         print::aside(format_args!(
             "raftlock: {name} was marked done by {owner}; it can run again after {next}"
         ));
     }
+    Ok(())
 }
 
 /// In `once -- sh a.sh`, the lock name is "sh", which the next such job shares.
-pub fn warn_of_forgotten_name(args: &CommandArgs) {
+pub fn check_lock_name(args: &CommandArgs) -> Result<(), Failure> {
     let name = &args.lease.resource;
     let follows_dashes =
         std::env::args_os().skip_while(|word| word != "--").skip(1).count() > args.command.len();
     // Scripts put a name after `--` in case it starts with a dash, and restore scripts use
     // `-- NAME true`.
     if follows_dashes && args.command != ["true"] && is_executable(name) {
-        print::aside(format_args!(
-            "raftlock: using {name:?} as the lock name; if that is your command, put a lock name before `--`"
-        ));
+        return Err(Failure::Usage(format!(
+            "the lock name would be {name:?}, which is a command; put the lock name before `--`"
+        )));
     }
+    Ok(())
 }
 
 /// Whether `name` is an executable file, as a path or on `PATH`.

@@ -64,9 +64,6 @@ pub fn execute(args: Args) -> Result<(), Failure> {
 
     if args.may.is_empty() && is_configuration(&text).map_err(wrong)? {
         let config = serve::settings::check(&text).map_err(wrong)?;
-        if let Some(warning) = serve::warnings::long_election(config.election_max) {
-            print::aside(format_args!("warning: {warning}"));
-        }
         return print::line(format_args!(
             "{path} is a valid configuration file (files it refers to were not checked)"
         ));

@@ -6,7 +6,6 @@ mod data_dir;
 mod settings;
 #[cfg(unix)]
 mod systemd;
-pub mod warnings;
 
 use std::future::Future;
 use std::path::{Path, PathBuf};
@@ -116,11 +115,13 @@ fn start(
     let home = std::env::var("HOME").ok();
     let odd_dir =
         data_dir::oddity(&config.data_dir, home.as_deref()).map(|why| format!("--data-dir: {why}"));
-    let warnings: Vec<String> = [empty, odd_dir].into_iter().flatten().collect();
+    let settings = <Args as clap::Args>::augment_args(clap::Command::new("serve"));
+    let misspelled = unknown.iter().find_map(|name| env::misspelling(name, &settings));
+    let warnings: Vec<String> = [empty, odd_dir, misspelled].into_iter().flatten().collect();
 
-    // An empty configuration file or a mangled data directory path is fatal for a server without
-    // data, which might otherwise bootstrap a separate cluster by accident. A server that has data
-    // only warns, because its settings have worked so far, and it must be able to restart.
+    // These mistakes are fatal for a server without data, which might otherwise bootstrap a
+    // separate cluster by accident. A server that has data only warns, because its settings have
+    // worked so far, and it must be able to restart.
     let is_new = !has_data(&config.data_dir);
     if is_new && let Some(warning) = warnings.first() {
         return Err(Failure::Usage(warning.clone()));
@@ -128,9 +129,6 @@ fn start(
 
     extra.log_control = Some(logging::start_adjustable(logging::SERVER_FILTER, log_format)?);
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-    if let Some(warning) = warnings::long_election(config.election_max) {
-        tracing::warn!("{warning}");
-    }
     if !unknown.is_empty() {
         tracing::warn!(
             variables = unknown.join(", "),

@@ -151,14 +151,14 @@ pub struct ServeSettings {
     #[serde(deserialize_with = "values::time")]
     heartbeat: Option<Duration>,
     /// Minimum election timeout. Must be at least five heartbeat intervals. Default: 300ms.
-    #[arg(long, value_name = "TIME", value_parser = values::duration)]
-    #[serde(deserialize_with = "values::time")]
+    #[arg(long, value_name = "TIME", value_parser = values::election_timeout)]
+    #[serde(deserialize_with = "values::election_time")]
     election_min: Option<Duration>,
     /// Maximum election timeout. Must be greater than --election-min, and than half the fsync time.
     /// It must also exceed two round trips between servers plus one heartbeat interval;
     /// `raftlock health` suggests a value if it does not. Default: 600ms.
-    #[arg(long, value_name = "TIME", value_parser = values::duration)]
-    #[serde(deserialize_with = "values::time")]
+    #[arg(long, value_name = "TIME", value_parser = values::election_timeout)]
+    #[serde(deserialize_with = "values::election_time")]
     election_max: Option<Duration>,
     /// Size of the ballast file, which the server deletes when the disk is nearly full to make room
     /// for a graceful shutdown. 0 disables the file. Default: 64MiB.
@@ -174,8 +174,8 @@ pub struct ServeSettings {
     /// Automatically remove a member that has been dead for this long, at least 10s. A learner is
     /// promoted to replace a removed voter. Choose a value longer than any maintenance window.
     /// Default: never.
-    #[arg(long, value_name = "TIME", value_parser = values::duration)]
-    #[serde(deserialize_with = "values::time")]
+    #[arg(long, value_name = "TIME", value_parser = values::duration_with_months)]
+    #[serde(deserialize_with = "values::time_with_months")]
     remove_dead_after: Option<Duration>,
     /// Allow a data directory that does not survive a reboot or a new container, such as one on
     /// tmpfs. For tests and demos only.

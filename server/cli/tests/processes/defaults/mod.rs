@@ -4,5 +4,6 @@
 mod background_tasks;
 mod data_dir;
 mod membership;
+mod mistakes;
 mod owner;
 mod request_id;
