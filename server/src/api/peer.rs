@@ -143,6 +143,8 @@ impl Context {
     /// message from the cluster that this server promised to join.
     async fn contacted(&self, envelope: &Envelope) -> Result<(), Status> {
         let me = self.bootstrap.me().0;
+        self.bootstrap.on_called_by_member();
+
         // A server gets a new ID when its data directory is wiped, but peers may still address the
         // old one. Reject such messages, because this server no longer has the log entries that it
         // acknowledged, or the vote that it cast, under its previous ID.

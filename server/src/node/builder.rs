@@ -43,8 +43,8 @@ use crate::system::host::host_name;
 /// if necessary, so you can start the servers in any order. A server that is already a member finds
 /// its cluster again regardless of its seeds.
 ///
-/// After the first server has started once, add other members to its seeds. Otherwise, if it lost
-/// its disk, it would bootstrap a second cluster (split brain), and a lock could have two holders.
+/// After the first server has started once, add other members to its seeds. Otherwise it cannot
+/// rejoin after losing its disk, and bootstraps a second cluster if no member reaches it in time.
 #[derive(Clone, Debug)]
 #[must_use = "a builder does nothing until you call `start`"]
 pub struct NodeBuilder {

@@ -20,7 +20,7 @@ use crate::cluster::bootstrap::BootstrapPlan;
 use crate::cluster::members::controller::Controller;
 use crate::cluster::members::join;
 use crate::cluster::{clock_drift, timing};
-use crate::config::Config;
+use crate::config::{Config, port_of};
 use crate::leader::{LocalLeader, OpenWaits};
 use crate::observers::history::Past;
 use crate::observers::state_hash::Divergence;
@@ -306,9 +306,12 @@ impl NodeTask {
         let seeds = Vec::from_iter(self.config.seed_addresses());
         let alone = seeds.iter().all(|seed| *seed == self.admin.bootstrap.me().1.peer_address);
         let expect = self.config.bootstrap_expect.or(alone.then_some(1));
+        // No peer knows a port that the operating system has just picked.
+        let has_fixed_port = port_of(&self.config.peer_listen) != Some(0);
         BootstrapPlan {
             seeds,
             expect,
+            listens_first: alone && self.config.bootstrap_expect.is_none() && has_fixed_port,
             grant_after: self.config.grant_after,
             peer_port_address: self.peer_port_address.clone(),
         }

@@ -66,6 +66,7 @@
 //! other seeds, which are still bound to the first.
 
 mod discovery;
+mod former_peers;
 mod promise;
 mod search;
 mod sole_member;
@@ -90,6 +91,8 @@ pub struct BootstrapPlan {
     /// The number of servers that bootstrap a new cluster. With `None`, the server waits for an
     /// existing cluster to join.
     pub expect: Option<usize>,
+    /// Whether to listen for a former cluster before bootstrapping; see `former_peers.rs`.
+    pub listens_first: bool,
     /// How long after startup this server waits before it takes part in a bootstrap, because
     /// clients of a previous cluster may still hold locks. Also the wait before a takeover after a
     /// split brain, see `sole_member.rs`.

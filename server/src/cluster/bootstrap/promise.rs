@@ -66,6 +66,8 @@ struct PromiseState {
     /// A member of a running cluster has responded since startup. That cluster may still be serving
     /// even if it becomes unreachable.
     knows_cluster: bool,
+    /// A member of some cluster has sent a Raft message or a ping since startup.
+    is_called_by_member: bool,
     /// Why the latest round of the search ended without a cluster.
     wait_reason: Option<String>,
     disclosure: Disclosure,
@@ -304,6 +306,15 @@ impl Bootstrap {
             // The result can be ignored, because a disk error stops the server anyway.
             let _ = self.belong_to(cluster).await;
         }
+    }
+
+    /// Records that a member of some cluster has sent a Raft message or a ping.
+    pub fn on_called_by_member(&self) {
+        lock(&self.state).is_called_by_member = true;
+    }
+
+    pub(super) fn is_called_by_member(&self) -> bool {
+        lock(&self.state).is_called_by_member
     }
 
     /// Records that every seed has been contacted. `found_cluster` is true if a member of a running

@@ -23,7 +23,7 @@ use crate::system::clock::Clock;
 pub(super) const ASK_EVERY: Duration = Duration::from_millis(250);
 
 /// How often a server that is waiting for a cluster logs the reason.
-const LOG_EVERY: Duration = Duration::from_secs(5);
+pub(super) const LOG_EVERY: Duration = Duration::from_secs(5);
 
 /// How long a proposer requests promises before it abandons its proposal. A server that fails
 /// permanently before it promises therefore cannot block the others.
@@ -37,6 +37,10 @@ impl Bootstrap {
         links: &PeerLinks,
         clock: &dyn Clock,
     ) -> Result<BootstrapOutcome, StoreError> {
+        if plan.listens_first && self.cluster().is_none() {
+            self.listen_for_former_peers().await?;
+        }
+
         let mut log_timer = tokio::time::interval(LOG_EVERY);
         log_timer.reset();
         let mut began = clock.monotonic();

@@ -96,7 +96,8 @@ pub struct ServeSettings {
     seeds: Option<Vec<String>>,
     /// Bootstrap a new cluster once this many new servers have discovered each other
     /// through --seeds. Must be more than half the number of seeds, and at most 64. Default: 1 if
-    /// the seeds name no other server; otherwise the server waits to join an existing cluster.
+    /// the seeds name no other server, after a second of listening for a former cluster; otherwise
+    /// the server waits to join an existing cluster.
     #[arg(long, value_name = "N")]
     #[serde(deserialize_with = "values::number")]
     bootstrap_expect: Option<usize>,

@@ -48,3 +48,42 @@ fn compose_publishes_its_ports_only_on_loopback() {
         Vec::from_iter(compose.lines().filter_map(|line| line.trim().strip_prefix("ports: ")));
     assert_eq!(ports, [1, 2, 3].map(|node| format!(r#"["127.0.0.1:500{node}:50051"]"#)));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_first_server_on_a_new_disk_does_not_bootstrap_a_second_cluster() {
+    // The server listens for only a second.
+    raftlock_harness::cpu::reserve_core();
+    let mut cluster = Processes::alone();
+    cluster.servers[0].args.push("--node-name=n1".to_owned());
+    cluster.spawn_all().await;
+    let others = [cluster.add(0), cluster.add(0)];
+    cluster.until_voter(0, "n3", 3).await;
+    run(&cluster, "lock job --id ann --ttl 1h").exits(0);
+
+    cluster.kill(0);
+    cluster.leader().await;
+    std::fs::remove_dir_all(&cluster.servers[0].data).unwrap();
+    let refuses = async |cluster: &mut Processes| {
+        cluster.spawn(0);
+        let has_decided = async || {
+            let log = cluster.log(0);
+            (log.contains("set --seeds") || log.contains("bootstrapped")).then_some(log)
+        };
+        let log = eventually("the server has decided", has_decided).await;
+        assert!(!log.contains("bootstrapped"), "{log}");
+        assert!(!cluster.status(0).await.unwrap().ready);
+        cluster.kill(0);
+    };
+    refuses(&mut cluster).await;
+
+    // It remembers the call.
+    others.into_iter().for_each(|at| cluster.signal(at, libc::SIGSTOP));
+    refuses(&mut cluster).await;
+    others.into_iter().for_each(|at| cluster.signal(at, libc::SIGCONT));
+
+    let seeds = format!("--seeds={}", cluster.servers[others[0]].peer);
+    cluster.servers[0].args.push(seeds);
+    cluster.spawn(0);
+    cluster.ready().await;
+    run(&cluster, "lock job --id bob").exits(75);
+}
