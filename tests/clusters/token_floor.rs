@@ -34,8 +34,9 @@ async fn the_first_grant_after_a_restart_is_above_the_floor() {
     for count in [1, 3] {
         let mut cluster = TestCluster::start(count).await;
         let held = token_of(&cluster, "held").await;
-        restart_with(&mut cluster, held + 1_000).await;
-        assert_eq!(token_of(&cluster, "new").await, held + 1_001);
+        let floor = held * 2;
+        restart_with(&mut cluster, floor).await;
+        assert_eq!(token_of(&cluster, "new").await, floor + 1);
         assert_eq!(token_of(&cluster, "held").await, held, "a holder keeps its token");
         cluster.end().await;
     }

@@ -1,7 +1,9 @@
 //! What a leader commits before it accepts requests:
 //!
 //! - An upgrade of old data to the oldest state machine version that it serves.
-//! - `--token-floor`, so that all new fencing tokens of an existing cluster are above that value.
+//! - The *token floor*, which all new fencing tokens exceed: `--token-floor`, or the floor for the
+//!   time at which this server started. A cluster whose disks were reverted to a snapshot would
+//!   otherwise repeat fencing tokens, and a resource would favor a stale holder.
 //!
 //! Such a batch bypasses the proposer's queue, and may only be committed while the proposer is not
 //! accepting commands. A new cluster needs none: its first batch has the version and the floor.
@@ -16,11 +18,18 @@ use crate::peers::versions::{self, PeerTooOld};
 use crate::raft::{ProposeError, RaftHandle, ServingTerm};
 use crate::system::clock::{Clock, TICK};
 
-/// Returns the Unix time in seconds times 2^20, or `token_floor` if that is higher. An earlier
-/// cluster started its fencing tokens from the same formula, so they are still below the result
-/// unless it averaged over 2^20 grants per second.
-pub fn above_earlier_clusters(token_floor: u64, clock: &dyn Clock) -> Token {
-    Token::new(token_floor.max(clock.unix_seconds() << 20))
+/// JavaScript cannot represent all larger fencing tokens. A floor from the clock reaches this value
+/// in the year 2242, so the clock must be wrong.
+const CLOCK_FLOOR_MAX: u64 = 1 << 53;
+
+/// Returns the Unix time in seconds times 2^20, or `token_floor` if that is higher. Earlier fencing
+/// tokens started from the same formula, so they are still below the result unless their cluster
+/// averaged over 2^20 grants per second.
+pub fn above_earlier_tokens(token_floor: u64, clock: &dyn Clock) -> Token {
+    match clock.unix_seconds().saturating_mul(1 << 20) {
+        from_clock @ ..CLOCK_FLOOR_MAX => Token::new(token_floor.max(from_clock)),
+        _ => Token::new(token_floor),
+    }
 }
 
 /// Fails if this leader is about to upgrade the state machine version, and a running member lacks

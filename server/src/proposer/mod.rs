@@ -31,7 +31,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lock_table::{Batch, Command, RenewalNumber, SessionId, Settings, Token, Ttl};
+use lock_table::{Batch, Command, RenewalNumber, SessionId, Settings, Ttl};
 use raftlock_proto::v1::Counters;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -328,12 +328,14 @@ impl Proposer {
         net: &Arc<dyn Net>,
         config: &Config,
     ) -> Result<(), PeerTooOld> {
+        // A floor for the current time would cost a commit at every election.
+        let floor = before_serving::above_earlier_tokens(config.token_floor, &**clock);
+
         let mut leadership = raft.leadership();
         while let Some(serving) = next_serving_term(&mut leadership).await {
             tracing::info!(term = serving.term(), "this server is now the leader");
 
             before_serving::check_members(raft, net).await?;
-            let floor = Token::new(config.token_floor);
             if before_serving::commit(raft, serving, floor, &**clock).await {
                 self.0.open();
                 self.configure_new_cluster(raft, &**clock, config);
@@ -356,7 +358,7 @@ impl Proposer {
         }
 
         let settings = Settings { limits: config.limits.clone(), voters: config.voters };
-        let token_start = before_serving::above_earlier_clusters(config.token_floor, clock);
+        let token_start = before_serving::above_earlier_tokens(config.token_floor, clock);
         let command = Command::Configure { settings, token_start };
         let batch = Batch { commands: vec![command], ..Batch::new(0) };
         // Put this command first, so that no command is applied to a table without limits.

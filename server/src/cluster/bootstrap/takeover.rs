@@ -39,7 +39,7 @@ impl Bootstrap {
             return Ok(());
         }
 
-        raise_floor(raft, before_serving::above_earlier_clusters(token_floor, clock), clock).await;
+        raise_floor(raft, before_serving::above_earlier_tokens(token_floor, clock), clock).await;
         expire_own_leases(raft, plan.grant_after).await;
         self.forget_split_brain().await?;
         tracing::info!("takeover complete: the other cluster's leases have expired");

@@ -3,6 +3,7 @@
 
 mod background_tasks;
 mod data_dir;
+mod disks;
 mod membership;
 mod mistakes;
 mod owner;
