@@ -8,11 +8,10 @@ use super::{Environment, NodeError};
 use crate::config::{Config, ConfigError};
 use crate::peers::identity::Boot;
 use crate::raft::random_u64;
-use crate::store::{Store, StoreError, StoreOptions, WriterMode};
+use crate::store::{BOOT, Store, StoreError, StoreOptions, WriterMode};
 use crate::system::advice;
 
 const STORAGE_ID: &str = "storage_id";
-const BOOT: &str = "boot";
 const CLUSTER_NAME: &str = "cluster_name";
 
 /// A store key that is present once this data directory is known to be rolled back or cloned. Its

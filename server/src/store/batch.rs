@@ -10,9 +10,10 @@
 //! damage (`damage.rs`). Reads run outside the transaction and the cleanup runs at its start, so
 //! neither can undo a caller's write.
 
-use super::connect::{checkpoint, restart_wal};
+use super::connect::{checkpoint, complete_checkpoint, restart_wal};
 use super::damage::Damage;
 use super::error::Poison;
+use super::wal_limits::WalLimits;
 use super::{FileStats, StoreError};
 use crate::system::histogram::Histogram;
 use crate::system::mutex::lock;
@@ -24,24 +25,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Once the WAL holds this many frames (4 KiB each, so 8 MiB), the writer checkpoints it, and then
-/// overwrites it from the start.
-///
-/// A checkpoint blocks commits while it copies and syncs, so it must take much less time than a
-/// heartbeat interval: 8 MiB take roughly ten milliseconds on a suitable disk. A smaller limit
-/// would sync the main file more often than needed.
-const CHECKPOINT_FRAMES: i64 = 2048;
-
-/// [`CHECKPOINT_FRAMES`] in bytes, for calculating disk space.
-pub(super) const CHECKPOINT_BYTES: u64 = CHECKPOINT_FRAMES as u64 * 4096;
-
 /// The size of a frame: a page and its header.
 const FRAME_BYTES: u64 = 4096 + 24;
-
-/// A checkpoint truncates the WAL file only if it has at least this many frames (256 MiB).
-/// Truncating costs a sync of the file's metadata, and so does each commit while the file grows
-/// again. Overwriting costs neither.
-const TRUNCATE_FRAMES: i64 = 65_536;
 
 /// The operations on one of the two SQLite files, `raft.db` or `snapshots.db`.
 pub(super) trait FileOps: Send + 'static {
@@ -87,6 +72,12 @@ pub(super) trait FileOps: Send + 'static {
         Ok(())
     }
 
+    /// Copies the WAL into the main file, and invalidates its frames.
+    fn checkpoint(db: &Connection, mode: &str) -> Result<(), StoreError> {
+        complete_checkpoint(db, Self::FILE, mode)?;
+        restart_wal(db, Self::FILE)
+    }
+
     /// Runs one statement and returns how many rows it changed. `doing` describes the operation in
     /// error messages.
     fn run(
@@ -112,6 +103,7 @@ type WriteReplies<F> = Vec<Result<<F as FileOps>::Reply, StoreError>>;
 pub(super) struct Core<F: FileOps> {
     db: ManuallyDrop<Connection>,
     file: F,
+    wal_limits: WalLimits,
     poison: Arc<Poison>,
     damage: Arc<Damage>,
     /// Cleared once the cleanup or the background work has run into corruption.
@@ -135,6 +127,7 @@ impl<F: FileOps> Core<F> {
     pub(super) fn new(
         mut db: Connection,
         file: F,
+        wal_limits: WalLimits,
         poison: Arc<Poison>,
         damage: Arc<Damage>,
         stats: Arc<Mutex<FileStats>>,
@@ -152,6 +145,7 @@ impl<F: FileOps> Core<F> {
         Ok(Self {
             db: ManuallyDrop::new(db),
             file,
+            wal_limits,
             poison,
             damage,
             may_clean_up: true,
@@ -327,17 +321,11 @@ impl<F: FileOps> Core<F> {
         let written = if frames < before { frames } else { frames - before };
         lock(&self.stats).wal_bytes += written as u64 * FRAME_BYTES;
 
-        let Some(mode) = checkpoint_mode(frames) else {
+        let Some(mode) = self.wal_limits.checkpoint_mode(frames) else {
             return Ok(());
         };
         lock(&self.stats).checkpoints += 1;
-        if checkpoint(&self.db, F::FILE, mode)? {
-            // Only a second connection could block the checkpoint, and locking_mode=EXCLUSIVE
-            // allows none.
-            let what = "a checkpoint was blocked by another connection".to_owned();
-            return Err(StoreError::Unfit { file: F::FILE, what });
-        }
-        restart_wal(&self.db, F::FILE)
+        F::checkpoint(&self.db, mode)
     }
 }
 
@@ -351,27 +339,5 @@ impl<F: FileOps> Drop for Core<F> {
             // SAFETY: this is the only drop, and `self.db` is not used after `drop`.
             unsafe { ManuallyDrop::drop(&mut self.db) }
         }
-    }
-}
-
-/// The checkpoint mode for a WAL with this number of frames, or `None` if no checkpoint is due.
-fn checkpoint_mode(frames: i64) -> Option<&'static str> {
-    match frames {
-        TRUNCATE_FRAMES.. => Some("TRUNCATE"),
-        CHECKPOINT_FRAMES.. => Some("RESTART"),
-        _ => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_wal_is_truncated_only_when_it_is_huge() {
-        assert_eq!(checkpoint_mode(CHECKPOINT_FRAMES - 1), None);
-        assert_eq!(checkpoint_mode(CHECKPOINT_FRAMES), Some("RESTART"));
-        assert_eq!(checkpoint_mode(TRUNCATE_FRAMES - 1), Some("RESTART"));
-        assert_eq!(checkpoint_mode(TRUNCATE_FRAMES), Some("TRUNCATE"));
     }
 }

@@ -9,7 +9,7 @@
 //! WAL exists.
 
 use super::schema::{self, DatabaseFile, pragma};
-use super::{StoreError, StoreOptions, refusal, wal};
+use super::{StoreError, StoreOptions, needs_wal, refusal, wal};
 use rusqlite::config::DbConfig;
 use rusqlite::types::Value;
 use rusqlite::{Connection, OpenFlags};
@@ -69,7 +69,10 @@ pub(super) fn connect(
         // snapshot is then missing.
         let wal = if file.name == schema::RAFT.name { wal::check(&db) } else { Ok(()) };
         let wal = if has_marker { refusal::check(&options.dir, wal) } else { wal };
-        wal.and_then(|()| schema::check(&db, file)).or_else(on_loss)?;
+        // A missing WAL leaves no marker, because putting it back must cure it.
+        let presence =
+            || if file.name == schema::RAFT.name { needs_wal::check(&db) } else { Ok(()) };
+        wal.and_then(|()| schema::check(&db, file)).and_then(|()| presence()).or_else(on_loss)?;
     } else if has_marker {
         refusal::forget(&options.dir)?;
     }
@@ -140,6 +143,21 @@ pub(super) fn checkpoint(
             what: format!("not in WAL mode: a checkpoint returned {result:?}"),
         }),
     }
+}
+
+/// Like [`checkpoint`], but fails if the checkpoint does not complete.
+pub(super) fn complete_checkpoint(
+    db: &Connection,
+    file: &'static str,
+    mode: &str,
+) -> Result<(), StoreError> {
+    if checkpoint(db, file, mode)? {
+        // Only a second connection could block the checkpoint, and locking_mode=EXCLUSIVE
+        // allows none.
+        let what = "a checkpoint was blocked by another connection".to_owned();
+        return Err(StoreError::Unfit { file, what });
+    }
+    Ok(())
 }
 
 fn switch_to_wal(db: &Connection, file: &'static str) -> Result<(), StoreError> {

@@ -35,6 +35,14 @@ pub enum StoreError {
         source: Option<Arc<rusqlite::Error>>,
     },
 
+    /// The server crashed, and `raft.db-wal` has been deleted or emptied since.
+    #[error(
+        "raft.db-wal is missing or empty, but the server did not shut down cleanly, so acknowledged changes may be lost. \
+         If the file was moved, put it back, overwriting the empty one, and restart. Otherwise, replace the server. \
+         {CHECK_QUORUM_FIRST}"
+    )]
+    MissingWal,
+
     /// The disk is full. The write in progress was not acknowledged.
     #[error(
         // Do not reword the first sentence: the documentation tells operators to search for it.

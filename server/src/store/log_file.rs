@@ -6,6 +6,8 @@
 //! - Rows above the floor are contiguous after every transaction.
 
 use super::batch::FileOps;
+use super::connect::complete_checkpoint;
+use super::needs_wal::{self, NEEDS_WAL};
 use super::schema::{checksum, checksum_at, encode_floor, encode_pointer, from_sql, to_sql};
 use super::slices::verify_slice;
 use super::{Entries, Floor, SnapshotPointer, StoreError, schema};
@@ -14,14 +16,13 @@ use rusqlite::{Connection, Row, params};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Names of the store's own values. Callers' names get the prefix `NODE`, so the two
+/// Names of the store's own values. Callers' names get the prefix `schema::NODE`, so the two
 /// cannot collide.
 pub(super) const VOTE: &str = "raft/vote";
 pub(super) const COMMITTED: &str = "raft/committed";
 pub(super) const FLOOR: &str = "raft/floor";
 pub(super) const BEGIN: &str = "raft/begin";
 pub(super) const POINTER: &str = "raft/snapshot";
-pub(super) const NODE: &str = "node/";
 
 /// A transaction deletes at most this many purged rows and bytes, or twice what the previous one
 /// appended. That keeps transactions short without letting purged rows accumulate. Bytes are
@@ -152,6 +153,14 @@ impl FileOps for LogFile {
 
     const FILE: &'static str = schema::RAFT.name;
     const WRITES_ARE_OPTIONAL: bool = false;
+
+    fn checkpoint(db: &Connection, mode: &str) -> Result<(), StoreError> {
+        // Arming includes a checkpoint that does not truncate.
+        if mode == "TRUNCATE" {
+            complete_checkpoint(db, Self::FILE, mode)?;
+        }
+        arm(db)
+    }
 
     fn writes(work: &LogWork) -> bool {
         !matches!(work, LogWork::Read(..) | LogWork::Verify(_))
@@ -286,6 +295,16 @@ fn last_to_delete(
         last = Some(row.get(0)?);
     }
     Ok(last)
+}
+
+/// Checkpoints and restarts the WAL, so that the main file has the row that `needs_wal.rs` checks.
+/// Call this before the first write that is acknowledged, and after every other checkpoint. The
+/// WAL's name must be on disk.
+pub(super) fn arm(db: &Connection) -> Result<(), StoreError> {
+    put(db, NEEDS_WAL, &needs_wal::boot(db)?)?;
+    complete_checkpoint(db, LogFile::FILE, "RESTART")?;
+    LogFile::run(db, "restarting the WAL", "DELETE FROM value WHERE name = ?1", [NEEDS_WAL])?;
+    Ok(())
 }
 
 fn put(db: &Connection, name: &str, data: &[u8]) -> Result<(), StoreError> {

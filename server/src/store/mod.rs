@@ -45,6 +45,7 @@ mod history;
 mod history_writer;
 mod log;
 mod log_file;
+mod needs_wal;
 mod options;
 mod past_holds;
 mod refusal;
@@ -58,14 +59,17 @@ mod space;
 mod valve;
 mod verify;
 mod wal;
+mod wal_limits;
 mod writer;
 
 pub use error::StoreError;
 pub(crate) use history::HistoryFile;
+pub(crate) use needs_wal::BOOT;
 pub use options::{CACHE_BYTES, StoreOptions, WriterMode};
 pub(crate) use past_holds::{HoldFilter, HoldFlags, PastHold, PastHolds};
 pub use space::{DiskSpace, FreeSpace, Space, SpaceGauge, Watermarks};
 pub use valve::Valve;
+pub use wal_limits::WalLimits;
 
 use crate::system::histogram::Histogram;
 use bytes::Bytes;
@@ -206,7 +210,6 @@ pub(crate) fn copy(dir: &Path, to: &Path) -> io::Result<SystemTime> {
     let mut written = None;
     for file in [schema::RAFT.name, schema::SNAPSHOTS.name] {
         data_dir::check_unused(&dir.join(file))?;
-        // Right after a clean stop there is no WAL.
         for name in [file.to_owned(), format!("{file}-wal")] {
             let from = dir.join(&name);
             match fs::copy(&from, to.join(&name)) {
@@ -239,7 +242,7 @@ impl Store {
         Self::open_with(options, &mut Err)
     }
 
-    /// Like [`open`](Self::open), but `on_loss` may accept a corrupt WAL or schema. A server must
+    /// Like [`open`](Self::open), but `on_loss` may accept a missing or corrupt WAL, or a corrupt schema. A server must
     /// never do that.
     pub(crate) fn open_with(
         options: StoreOptions,
@@ -253,14 +256,16 @@ impl Store {
             SnapshotFile::open(&snapshot_db, memory.pointer.as_ref().map(|p| p.id.as_str()))?;
 
         location.sync_names()?;
+        // A corrupt file that `on_loss` has accepted may not be writable.
+        log_file::arm(&log_db).or_else(on_loss)?;
         location.make_ballast(options.ballast_bytes);
 
         let poison = Arc::<Poison>::default();
         let damage = Arc::<Damage>::default();
         let inner = StoreShared {
             memory: Arc::new(Mutex::new(memory)),
-            log: FileWriter::start(log_db, log, &poison, &damage, options.writer.clone())?,
-            snapshots: FileWriter::start(snapshot_db, snapshots, &poison, &damage, options.writer)?,
+            log: FileWriter::start(log_db, log, &poison, &damage, &options)?,
+            snapshots: FileWriter::start(snapshot_db, snapshots, &poison, &damage, &options)?,
             room: Arc::new(Semaphore::new(log::WAITING_BYTES_MAX)),
             appended: Notify::new(),
             poison,

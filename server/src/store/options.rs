@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use super::valve::Valve;
+use super::wal_limits::WalLimits;
 
 /// The default size of the in-memory cache of recent log entries.
 ///
@@ -35,6 +36,8 @@ pub struct StoreOptions {
     /// How many bytes of already persisted entries to cache in memory. Use [`CACHE_BYTES`] unless
     /// memory is scarce. Entries that are not on disk yet always stay in memory.
     pub cache_bytes: usize,
+    /// When the WALs are checkpointed.
+    pub wal_limits: WalLimits,
 }
 
 /// Where the writers run. Each SQLite file has one writer, which executes the queued reads and
@@ -62,6 +65,7 @@ impl StoreOptions {
             is_exposed: false,
             ballast_bytes: 0,
             cache_bytes: CACHE_BYTES,
+            wal_limits: WalLimits::default(),
         }
     }
 

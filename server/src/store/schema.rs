@@ -10,6 +10,9 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use rusqlite::Connection;
 use rusqlite::types::Value;
 
+/// The prefix of the names of callers' values in `raft.db`.
+pub(super) const NODE: &str = "node/";
+
 /// One of the two SQLite files.
 pub(super) struct DatabaseFile {
     pub(super) name: &'static str,

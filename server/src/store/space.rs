@@ -4,7 +4,7 @@
 //! releases, which must be written to the log too. This module only measures; `node/disk_space.rs`
 //! acts on the result.
 
-use super::batch::CHECKPOINT_BYTES;
+use super::wal_limits::CHECKPOINT_BYTES;
 use super::{Store, StoreError};
 
 /// The free space needed to checkpoint both database files. Each has a WAL of [`CHECKPOINT_BYTES`],

@@ -10,8 +10,9 @@
 //!   store syncs each commit before it writes the next, so the bad frame was once on disk in full.
 //!
 //! A power failure causes neither, provided that the disk writes each 512-byte sector atomically.
-//! The rule can miss damage that reaches the last three commits, a truncated WAL, and stale but
-//! valid blocks. See <https://sqlite.org/fileformat2.html#walformat>.
+//! The rule can miss damage that reaches the last three commits, a partly truncated WAL, and stale
+//! but valid blocks. `needs_wal.rs` detects a missing WAL.
+//! See <https://sqlite.org/fileformat2.html#walformat>.
 
 use std::ffi::c_int;
 
@@ -25,6 +26,11 @@ const HEADER_BYTES: usize = 32;
 /// A frame's header has the page number (4 bytes), the commit flag (4), the salt (8) and the
 /// checksum (8).
 const FRAME_HEADER_BYTES: usize = 24;
+
+/// Whether `raft.db` has a WAL with anything after its header.
+pub(super) fn exists(db: &Connection) -> Result<bool, StoreError> {
+    read(db, 0, &mut [0; HEADER_BYTES + 1])
+}
 
 /// Checks the WAL of `raft.db`. Call this after the first read, which locks the file, and before
 /// the first checkpoint, after which the next write erases the evidence.

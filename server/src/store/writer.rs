@@ -17,7 +17,7 @@ use super::damage::Damage;
 use super::error::Poison;
 use super::options::WriterMode;
 use super::valve::{HeldWriter, Valve};
-use super::{FileStats, StoreError};
+use super::{FileStats, StoreError, StoreOptions};
 use crate::system::histogram::Histogram;
 use crate::system::mutex::lock;
 use rusqlite::Connection;
@@ -98,20 +98,21 @@ impl<F: FileOps> Writer<F> {
         file: F,
         poison: &Arc<Poison>,
         damage: &Arc<Damage>,
-        mode: WriterMode,
+        options: &StoreOptions,
     ) -> Result<Self, StoreError> {
         let stats = Arc::default();
         let commit_times = Arc::new(Histogram::new(FSYNC_MIN));
         let mut core = Core::new(
             db,
             file,
+            options.wal_limits,
             Arc::clone(poison),
             Arc::clone(damage),
             Arc::clone(&stats),
             Arc::clone(&commit_times),
         )?;
 
-        let (threaded, inline, valve) = match mode {
+        let (threaded, inline, valve) = match options.writer.clone() {
             WriterMode::Thread => (Some(core), None, None),
             WriterMode::Inline => (None, Some(core), None),
             WriterMode::Behind(valve) => {

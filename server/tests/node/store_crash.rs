@@ -4,7 +4,7 @@
 //! The fixture, `Rig`, comes from `raftlock_sim::crash_points`, which tests a crash at every point
 //! of random workloads.
 
-use raftlock_server::store::{Store, StoreError, StoreOptions, WriterMode};
+use raftlock_server::store::{Store, StoreError, StoreOptions, WalLimits, WriterMode};
 use raftlock_sim::crash_points::rig::*;
 use raftlock_sim::simdisk::{Disk, DiskEvent, Fault};
 
@@ -48,6 +48,68 @@ fn a_power_cut_during_a_checkpoint_or_wal_reuse_loses_nothing() {
         }
     }
     assert!(images > 50);
+}
+
+/// The life of a store with a small WAL: a first start, a crash, a restart, both kinds of
+/// checkpoint, a close and another start. Counts the acknowledged rows, and stops at an error.
+fn live(rig: &Rig, acknowledged: &mut u64) -> Result<(), StoreError> {
+    let wal_limits = WalLimits { restart_frames: 8, truncate_frames: 24 };
+    let mut start = |boot: u8, row_sizes: &[usize]| {
+        let store = Store::open(StoreOptions { wal_limits, ..rig.options() })?;
+        now(store.put_value("boot", vec![boot].into()))?;
+        for size in row_sizes {
+            let written = WriteResults::default();
+            let row = vec![(*acknowledged, bytes::Bytes::from(vec![b'x'; *size]))];
+            now(store.append(row, written.callback("row")))?;
+            *acknowledged += u64::from(written.so_far() == [("row", true)]);
+            store.poisoned().borrow().clone().map_or(Ok(()), Err)?;
+        }
+        Ok::<_, StoreError>(store)
+    };
+
+    start(1, &[100])?.abandon();
+    let store = start(2, &[100, 30_000, 100, 100_000, 100])?;
+    assert_eq!(store.stats().log.checkpoints, 2);
+    now(store.close())?;
+    start(3, &[100]).map(|store| store.abandon())
+}
+
+#[test]
+fn no_power_cut_makes_a_store_refuse_to_open_but_a_missing_wal_does() {
+    let whole = Rig::new();
+    live(&whole, &mut 0).unwrap();
+
+    let mut refusals = 0;
+    for (call, keep) in (1..=whole.ops()).flat_map(|call| [0, 50, 100].map(|keep| (call, keep))) {
+        let (mut rig, mut acknowledged) = (Rig::new(), 0);
+        rig.disk.lock().unwrap().fail_at(call, Fault::PowerCut);
+        let _ = live(&rig, &mut acknowledged);
+        let crash = |keep| rig.disk.lock().unwrap().crash(call, keep);
+        let was_in_checkpoint = crash(0).file_mut("raft.db") != crash(100).file_mut("raft.db");
+        let mut media = crash(keep);
+        let has_all = |store: Store| {
+            let rows = store.log_state().last.map_or(0, |last| last + 1);
+            assert!(
+                rows >= acknowledged,
+                "call {call}, {keep}% kept: {rows} of {acknowledged} rows"
+            );
+            store.abandon();
+        };
+
+        rig.boot(media.clone());
+        has_all(rig.open().unwrap_or_else(|error| panic!("call {call}, {keep}% kept: {error}")));
+
+        let Some(wal) = media.file_mut("raft.db-wal") else { continue };
+        wal.clear();
+        rig.boot(media);
+        match rig.open() {
+            // The limit that `needs_wal.rs` states.
+            Ok(store) if was_in_checkpoint => store.abandon(),
+            Ok(store) => has_all(store),
+            Err(error) => refusals += usize::from(matches!(error, StoreError::MissingWal)),
+        }
+    }
+    assert!(refusals > 100, "{refusals}");
 }
 
 /// After a crash, SQLite replays the WAL up to its first corrupt frame. If a checkpoint has already

@@ -148,17 +148,19 @@ unsafe extern "C" fn open(
         return ffi::SQLITE_CANTOPEN;
     };
     let mut inner = hold(&disk);
-    let (inode, new) = match inner.lookup(&name) {
-        Some(inode) => (inode, false),
+    let inode = match inner.lookup(&name) {
+        Some(inode) => inode,
         None if flags & ffi::SQLITE_OPEN_CREATE == 0 => return ffi::SQLITE_CANTOPEN,
         None => match inner.create(&name) {
-            Ok(inode) => (inode, true),
+            Ok(inode) => inode,
             Err(code) => return code,
         },
     };
     drop(inner);
     let journal = flags & (ffi::SQLITE_OPEN_WAL | ffi::SQLITE_OPEN_MAIN_JOURNAL) != 0;
-    let handle = Box::new(OpenFile { disk, inode, directory_sync_due: new && journal });
+    // As in SQLite's own VFS, this does not depend on whether the file existed.
+    let directory_sync_due = journal && flags & ffi::SQLITE_OPEN_CREATE != 0;
+    let handle = Box::new(OpenFile { disk, inode, directory_sync_due });
     // SAFETY: `file` has room for a `SimulatedFile`, and `flags_out` is null or a valid
     // output pointer.
     unsafe {

@@ -63,7 +63,7 @@ pub fn execute(args: Args) -> Result<(), Failure> {
     }
 
     if args.may.is_empty() && is_configuration(&text).map_err(wrong)? {
-        let config = serve::settings::check(&text).map_err(wrong)?;
+        serve::settings::check(&text).map_err(wrong)?;
         return print::line(format_args!(
             "{path} is a valid configuration file (files it refers to were not checked)"
         ));

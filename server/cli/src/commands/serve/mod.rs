@@ -254,7 +254,7 @@ fn to_failure(error: &NodeError) -> Failure {
 /// is safe once there is space.
 fn is_disk(error: &StoreError) -> bool {
     match error {
-        StoreError::Corrupt { .. } | StoreError::Io { .. } => true,
+        StoreError::Corrupt { .. } | StoreError::MissingWal | StoreError::Io { .. } => true,
         StoreError::Poisoned(first) => is_disk(first),
         StoreError::Access { .. }
         | StoreError::DiskFull { .. }

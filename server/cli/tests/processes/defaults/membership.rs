@@ -11,10 +11,13 @@ fn run(cluster: &Processes, line: &str) -> Done {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn five_servers_tolerate_two_failures() {
-    let mut cluster = Processes::start(5, &[]).await;
+    let mut cluster = Processes::start(3, &[]).await;
+    cluster.add(0);
+    cluster.add(0);
     let leader = cluster.leader().await;
-    let status = eventually("a status", async || cluster.status(leader).await).await;
-    assert_eq!(status.voters_wanted, 5);
+    cluster.until_voter(leader, "n5", 5).await;
+    // A change of the limits waits until the new membership is committed.
+    run(&cluster, "limits waiters_per_lock_max 50").exits(0);
 
     cluster.kill(leader);
     cluster.kill(cluster.leader().await);
