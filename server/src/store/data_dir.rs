@@ -16,23 +16,16 @@ use std::fs;
 use std::fs::create_dir_all as make_private;
 use std::io::{self, Read as _};
 #[cfg(unix)]
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 const BALLAST: &str = "ballast";
 
-/// Creates a directory that only its owner can read, because the files contain session secrets. If
-/// the directory exists and is accessible to other users, this only logs a warning.
+/// Creates a directory that only its owner can read, unless it exists.
 #[cfg(unix)]
 fn make_private(dir: &Path) -> io::Result<()> {
-    if let Ok(there) = fs::metadata(dir) {
-        if there.mode() & 0o077 != 0 {
-            tracing::warn!(
-                dir = %dir.display(),
-                "the data directory contains session secrets, but is accessible to other users: restrict it with chmod 700"
-            );
-        }
+    if dir.exists() {
         return fs::create_dir_all(dir); // fails if the path is a file
     }
 
@@ -45,6 +38,26 @@ fn make_private(dir: &Path) -> io::Result<()> {
         _ => Err(error),
     })
 }
+
+/// Lets only its owner read a database and its WAL, which contain session secrets and lock names.
+/// SQLite gives a later WAL the database's mode. A failure does not stop the server.
+#[cfg(unix)]
+pub(super) fn restrict(database: &Path) {
+    for ending in ["", "-wal", "-shm"] {
+        let mut file = database.as_os_str().to_owned();
+        file.push(ending);
+
+        // By path: closing any descriptor of the file would release this process's locks on it.
+        if let Err(error) = fs::set_permissions(&file, fs::Permissions::from_mode(0o600))
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            tracing::warn!(%error, ?file, "cannot restrict a data file to its owner: run chmod 600 on it");
+        }
+    }
+}
+
+#[cfg(windows)]
+pub(super) fn restrict(_: &Path) {}
 
 /// Fails if a running server holds SQLite's lock on `file`.
 #[cfg(unix)]
@@ -112,6 +125,14 @@ impl FileLocation {
         #[cfg(unix)]
         check_permissions(&dir)?;
         Ok(Self::Directory(dir))
+    }
+
+    /// Lets only their owner read the databases. The history may be left from an earlier start.
+    pub(super) fn restrict_files(&self) {
+        let Self::Directory(dir) = self else { return };
+        for name in [schema::RAFT.name, schema::SNAPSHOTS.name, schema::HISTORY_FILE] {
+            restrict(&dir.join(name));
+        }
     }
 
     /// Syncs a file that was just created. Call this only while no connection to it is open:

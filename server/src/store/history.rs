@@ -13,8 +13,9 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use super::history_writer::{FILE, GAPS_MAX, HistoryUpdate, HistoryWriter};
+use super::history_writer::{GAPS_MAX, HistoryUpdate, HistoryWriter};
 use super::past_holds::{HoldFilter, PastHold, PastHolds, read};
+use super::schema::HISTORY_FILE as FILE;
 use crate::system::log_throttle::LogThrottle;
 use crate::system::mutex::lock;
 

@@ -15,9 +15,7 @@ use std::time::Duration;
 use rusqlite::{Connection, OptionalExtension, params};
 
 use super::past_holds::{HoldClass, HoldFlags, PastHold, has_object};
-
-/// The name of the file in the data directory.
-pub(super) const FILE: &str = "history.db";
+use super::schema::HISTORY_FILE as FILE;
 
 /// The number of parts in a full file. Old history is dropped one part at a time.
 const PARTS: u64 = 16;
@@ -80,6 +78,7 @@ impl HistoryWriter {
 
     pub fn open(path: &Path, bytes_max: u64, now_ms: i64) -> rusqlite::Result<HistoryWriter> {
         let db = Connection::open(path)?;
+        super::data_dir::restrict(path);
         db.busy_timeout(Duration::from_secs(1))?;
 
         // An fsync per commit would delay the Raft log, which is on the same disk. A power failure

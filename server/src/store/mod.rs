@@ -255,6 +255,7 @@ impl Store {
         let snapshots =
             SnapshotFile::open(&snapshot_db, memory.pointer.as_ref().map(|p| p.id.as_str()))?;
 
+        location.restrict_files();
         location.sync_names()?;
         // A corrupt file that `on_loss` has accepted may not be writable.
         log_file::arm(&log_db).or_else(on_loss)?;

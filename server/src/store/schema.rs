@@ -10,6 +10,9 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use rusqlite::Connection;
 use rusqlite::types::Value;
 
+/// The name of the lock history's file. `history_writer.rs` has its tables.
+pub(super) const HISTORY_FILE: &str = "history.db";
+
 /// The prefix of the names of callers' values in `raft.db`.
 pub(super) const NODE: &str = "node/";
 

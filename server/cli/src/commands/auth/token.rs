@@ -15,7 +15,8 @@ Examples:
 /// Generate an auth token for a client.
 ///
 /// Prints the auth token to stdout, and the matching entry for the servers' ACL file to stderr. The
-/// entry contains only a hash of the auth token.
+/// entry contains only a hash of the auth token. If stdout is a file, only its owner can read
+/// it afterwards.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
@@ -26,7 +27,21 @@ pub struct Args {
 
 /// Prints a new auth token and its entry for the ACL file.
 pub fn execute(args: &Args) -> Result<(), Failure> {
+    #[cfg(unix)]
+    restrict_stdout();
+
     let (token, entry) = new_token();
     print::aside(format_args!("[{}]\ntokens = [\"{entry}\"]", args.name));
     print::line(token)
+}
+
+/// A shell creates the file for `> FILE` so that every user can read it.
+#[cfg(unix)]
+fn restrict_stdout() {
+    use rustix::fs::{FileType, Mode, fchmod, fstat};
+    let stdout = std::io::stdout();
+    let is_file = fstat(&stdout).is_ok_and(|file| FileType::from_raw_mode(file.st_mode).is_file());
+    if is_file && let Err(error) = fchmod(&stdout, Mode::RUSR | Mode::WUSR) {
+        print::aside(format_args!("warning: cannot restrict the file to its owner: {error}"));
+    }
 }

@@ -1,8 +1,10 @@
 //! A server finds its data again, and keeps it private.
 
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use crate::cli_support::{Done, clean_command, finish};
+use crate::cli_support::{Done, Server, clean_command, finish, sh};
 use crate::support::SERVE;
 
 /// Runs a script in `home`, with its own network and mounts, so that it can use the default ports.
@@ -34,7 +36,7 @@ fn in_namespaces_a_restart_from_another_directory_keeps_the_locks() {
         .complains(&[".local/state/raftlock"]);
     with_server_in(home.path(), "b", "raftlock lock job --id bob").exits(75);
 
-    std::fs::create_dir_all(home.path().join("c/raftlock-data")).unwrap();
+    fs::create_dir_all(home.path().join("c/raftlock-data")).unwrap();
     with_server_in(home.path(), "c", "raftlock lock job --id bob").exits(0);
     assert!(home.path().join("c/raftlock-data/raft.db").exists());
 }
@@ -64,4 +66,34 @@ fn in_namespaces_a_new_server_beyond_loopback_refuses_an_overlay_file_system() {
 
     let runs = "& until raftlock health; do sleep 0.05; done; kill $!; wait";
     isolated(home.path(), &format!("{mount}; {serve} {runs}; {exposed} {runs}")).exits(0);
+}
+
+fn mode(file: &Path) -> u32 {
+    file.metadata().unwrap().permissions().mode() & 0o777
+}
+
+#[test]
+fn only_the_owner_can_read_the_data_files() {
+    let with_history = |serve: &mut std::process::Command| _ = serve.arg("--history=1MiB");
+    let mut server = Server::with(with_history);
+    server.run(["history"]).exits(0);
+    let files = || server.data.read_dir().unwrap().map(|file| file.unwrap().path());
+    let files = Vec::from_iter(files());
+    assert!(files.iter().any(|file| file.ends_with("history.db")), "{files:?}");
+    files.iter().for_each(|file| assert_eq!(mode(file), 0o600, "{file:?}"));
+
+    server.stop(libc::SIGTERM);
+    let files = Vec::from_iter(files.into_iter().filter(|file| file.exists()));
+    files.iter().for_each(|file| fs::set_permissions(file, Permissions::from_mode(0o644)).unwrap());
+    server.start_with(|_| {});
+    files.iter().for_each(|file| assert_eq!(mode(file), 0o600, "{file:?} after a restart"));
+}
+
+#[test]
+fn only_the_owner_can_read_a_saved_auth_token() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut script = sh("umask 022; raftlock token dashboard > dashboard.token");
+    script.current_dir(&dir);
+    finish(script).exits(0);
+    assert_eq!(mode(&dir.path().join("dashboard.token")), 0o600);
 }
