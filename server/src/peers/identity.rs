@@ -23,6 +23,14 @@ use crate::system::mutex::lock;
 pub struct ClusterId(pub [u8; 16]);
 
 impl ClusterId {
+    /// The store key of the cluster that a server belongs to.
+    pub const KEY: &str = "cluster_id";
+
+    /// The cluster that the store's server belongs to.
+    pub fn stored(store: &Store) -> Option<ClusterId> {
+        store.value(Self::KEY).and_then(|bytes| ClusterId::from_slice(&bytes))
+    }
+
     pub fn from_slice(bytes: &[u8]) -> Option<ClusterId> {
         bytes.try_into().ok().map(ClusterId)
     }

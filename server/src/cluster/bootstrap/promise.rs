@@ -27,7 +27,6 @@ const ABANDONED_MAX: usize = 1_024;
 // Keys in the store.
 const PROMISE: &str = "promise";
 const ABANDONED: &str = "abandoned";
-const CLUSTER: &str = "cluster_id";
 
 /// This server's state in the bootstrap protocol.
 ///
@@ -111,8 +110,11 @@ impl Bootstrap {
         let is_active = !promise.cluster_id.is_empty() && !abandoned.contains(&promise.cluster_id);
         let promise = is_active.then_some(promise);
 
-        let disclosure =
-            if store.value(CLUSTER).is_some() { Disclosure::Probing } else { Disclosure::Open };
+        let disclosure = if store.value(ClusterId::KEY).is_some() {
+            Disclosure::Probing
+        } else {
+            Disclosure::Open
+        };
         let log = store.log_state();
         let last_log = log.last.max(log.floor.map(|floor| floor.index)).unwrap_or_default();
 
@@ -132,7 +134,7 @@ impl Bootstrap {
 
     /// The cluster that this server is a member of.
     pub fn cluster(&self) -> Option<ClusterId> {
-        self.store.value(CLUSTER).and_then(|bytes| ClusterId::from_slice(&bytes))
+        ClusterId::stored(&self.store)
     }
 
     /// Whether the data directory had log entries at startup.
@@ -293,7 +295,7 @@ impl Bootstrap {
         let is_free =
             self.active_promise().is_none_or(|promise| promise.cluster_id == cluster.0[..]);
         if is_free && self.cluster().is_none() {
-            self.store.put_value(CLUSTER, cluster.to_bytes()).await?;
+            self.store.put_value(ClusterId::KEY, cluster.to_bytes()).await?;
         }
         self.changed.notify_one();
         Ok(())

@@ -17,6 +17,7 @@ use raftlock_proto::v1::LockSummary;
 
 use super::Machine;
 use crate::observers::history::Past;
+use crate::peers::identity::ClusterId;
 use crate::raft::storage::log::LogStore;
 use crate::responses::convert;
 use crate::store::{self, Store, StoreError, StoreOptions, WriterMode};
@@ -92,6 +93,11 @@ impl LastState {
     /// quorum keeps writing to its disk, so `written` can be much later.
     pub fn as_of(&self) -> Option<Duration> {
         Some(Duration::from_millis(self.table(LockTable::wall_ms))).filter(|time| !time.is_zero())
+    }
+
+    /// The ID of the server's cluster, as in its status.
+    pub fn cluster_id(&self) -> Option<String> {
+        ClusterId::stored(self.machine.store()).map(|id| id.to_string())
     }
 
     /// The longest time for which a client may still believe that it holds a lock, after its

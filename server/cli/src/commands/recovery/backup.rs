@@ -36,7 +36,8 @@ Examples:
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
-    /// File to write, or - for stdout. An existing backup is replaced only if the new one succeeds.
+    /// File to write, or - for stdout. An existing backup is replaced only if the new one succeeds,
+    /// and is of the same cluster.
     file: PathBuf,
     /// Read a stopped server's data directory instead of a running cluster.
     #[arg(long, value_name = "DIR")]
@@ -61,11 +62,15 @@ pub async fn execute(args: Args, target: Result<Target, Failure>) -> Result<(), 
         Some(directory) if path.is_file() || !path.exists() => directory,
         _ => return Err(failed(io::Error::other("not a regular file; for stdout, use -"))),
     };
-    check_destination(&path, directory).map_err(failed)?;
+    let existing = check_destination(&path, directory).map_err(failed)?;
 
     let mut temporary =
         NamedTempFile::with_prefix_in(".raftlock-backup-", directory).map_err(failed)?;
     let count = save(&mut temporary).await?;
+    if let Some(existing) = existing {
+        let (new, _) = open(temporary.path()).map_err(failed)?;
+        check_replacement(existing, &new, count).map_err(failed)?;
+    }
 
     temporary.as_file().sync_all().map_err(failed)?;
     temporary.persist(&path).map_err(|error| failed(error.error))?;
@@ -86,8 +91,16 @@ fn resolve(path: &Path) -> io::Result<PathBuf> {
     }
 }
 
-/// Keeps a mistake during a recovery from destroying the last copy of the data.
-fn check_destination(path: &Path, directory: &Path) -> io::Result<()> {
+type OpenBackup = (BackupHeader, BackupReader<BufReader<fs::File>>);
+
+fn open(path: &Path) -> io::Result<OpenBackup> {
+    BackupReader::open(BufReader::new(fs::File::open(path)?))
+        .map_err(|_| io::Error::other("the file exists, and is not a backup; choose another name"))
+}
+
+/// Keeps a mistake during a recovery from destroying the last copy of the data. Returns the backup
+/// that `path` already has.
+fn check_destination(path: &Path, directory: &Path) -> io::Result<Option<OpenBackup>> {
     if fs::canonicalize(directory)?.join("raft.db").exists() {
         return Err(io::Error::other(
             "a recovery wipes this data directory; choose a path outside it",
@@ -95,10 +108,24 @@ fn check_destination(path: &Path, directory: &Path) -> io::Result<()> {
     }
 
     let has_content = fs::metadata(path).is_ok_and(|file| file.len() > 0);
-    if has_content && BackupReader::open(BufReader::new(fs::File::open(path)?)).is_err() {
-        return Err(io::Error::other("the file exists, and is not a backup; choose another name"));
-    }
-    Ok(())
+    has_content.then(|| open(path)).transpose()
+}
+
+/// Keeps a scheduled backup of a new, empty cluster from replacing the file that a recovery needs.
+fn check_replacement(existing: OpenBackup, new: &BackupHeader, marks: u64) -> io::Result<()> {
+    let (header, mut reader) = existing;
+    let problem = match header.cluster_id {
+        Some(id) if new.cluster_id.as_ref() != Some(&id) => {
+            format!("it is a backup of another cluster, {id}")
+        }
+        None if marks == 0 && reader.next_mark().is_ok_and(|mark| mark.is_some()) => {
+            "it has done marks, but this cluster has none".to_owned()
+        }
+        _ => return Ok(()),
+    };
+    Err(io::Error::other(format!(
+        "{problem}; restore it if you need it, and then move it away, or choose another name"
+    )))
 }
 
 async fn from_cluster(target: &Target, output: &mut dyn Write) -> Result<u64, Failure> {
@@ -114,6 +141,7 @@ async fn from_cluster(target: &Target, output: &mut dyn Write) -> Result<u64, Fa
     }
     let header = BackupHeader {
         raftlock_backup: FORMAT,
+        cluster_id: Some(status.cluster_id),
         time_ms: unix_ms(),
         last_token: status.last_token,
         limits,
@@ -138,8 +166,13 @@ async fn from_stopped(dir: &Path, output: &mut dyn Write) -> Result<u64, Failure
     let time_ms = state.as_of().unwrap_or(written).as_millis() as i64;
     let limits =
         state.changed_limits().into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
-    let header =
-        BackupHeader { raftlock_backup: FORMAT, time_ms, last_token: state.last_token(), limits };
+    let header = BackupHeader {
+        raftlock_backup: FORMAT,
+        cluster_id: state.cluster_id(),
+        time_ms,
+        last_token: state.last_token(),
+        limits,
+    };
 
     let mut after: Option<String> = None;
     let next_page = async || {

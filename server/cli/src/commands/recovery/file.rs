@@ -24,6 +24,8 @@ const LINE_BYTES_MAX: u64 = 128 * 1024;
 pub struct BackupHeader {
     /// The format's version.
     pub raftlock_backup: u64,
+    /// Missing in old files.
+    pub cluster_id: Option<String>,
     pub time_ms: i64,
     pub last_token: u64,
     /// Only those that differ from their defaults.

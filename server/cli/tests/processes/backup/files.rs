@@ -88,3 +88,25 @@ async fn servers_of_two_versions_give_a_whole_live_backup() {
         json!({ "k": "v" })
     );
 }
+
+#[tokio::test]
+async fn the_backup_of_a_new_cluster_does_not_replace_that_of_the_lost_one() {
+    let mut cluster = Processes::start(1, &[]).await;
+    let file = directory(&cluster).join("marks");
+    run(&cluster, "once job --keep 1h -- true").exits(0);
+    run(&cluster, "backup marks").exits(0);
+    cluster.kill(0);
+    run(&cluster, "backup marks --stopped n1").exits(0);
+
+    fs::remove_dir_all(&cluster.servers[0].data).unwrap();
+    cluster.spawn_all().await;
+    let without_cluster_id = file_of(json!({}), &marks(1));
+    for good in [fs::read_to_string(&file).unwrap(), without_cluster_id] {
+        fs::write(&file, &good).unwrap();
+        run(&cluster, "backup marks").exits(1).complains(&["move it away"]);
+        assert_eq!(fs::read_to_string(&file).unwrap(), good);
+    }
+
+    run(&cluster, "restore marks").exits(0);
+    run(&cluster, "backup marks").exits(0);
+}
