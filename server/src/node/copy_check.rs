@@ -59,7 +59,7 @@ pub async fn check_not_a_copy(store: &Store, net: Arc<dyn Net>) -> Result<(), No
 
     // Without this mark, the copy could start while the original is down, and take its place.
     let cause = format!(
-        "the data directory is a copy: the original server is running at {address}, and needs no action"
+        "the data directory is a copy: the original server was running at {address} when this copy was first started"
     );
     let reason = advice::for_stale_storage(&cause);
     store.put_value(STALE, reason.clone().into()).await?;

@@ -50,6 +50,9 @@ pub fn check_may_restart(store: &Store) -> Result<(), NodeError> {
     // Old data has unconditional advice to empty the directory, so keep only the cause.
     let reason = String::from_utf8_lossy(&reason);
     let cause = reason.split_once(". ").map_or(&*reason, |(cause, _)| cause);
+    // Old data also claims that a copy's original is still running.
+    let cause = cause.replace(" is running at ", " was running at ");
+    let cause = cause.trim_end_matches(", and needs no action");
     Err(NodeError::StaleStorage(advice::for_stale_storage(cause)))
 }
 

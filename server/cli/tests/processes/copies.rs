@@ -128,9 +128,10 @@ async fn assert_refuses(copies: &mut Processes, at: usize, original_address: &st
     let log = copies.log(at);
     assert_eq!(code, Some(74), "{log}");
     assert!(
-        log.contains(&format!("the original server is running at {original_address}")),
+        log.contains(&format!("the original server was running at {original_address}")),
         "{log}"
     );
+    assert!(!log.contains("needs no action"), "the original may have died since: {log}");
     assert!(!log.contains("server starting"), "the copy has opened its ports: {log}");
     copies.kill(at);
 }

@@ -100,8 +100,8 @@ pub fn warnings(view: &StatusResponse, statuses: &[ServerStatus]) -> Vec<String>
             "do not restart it. Replace it once the other voters are up to date and form a quorum without it"
         }
         "stalled" => {
-            "writes are hanging. Fix the disk, and do not restart any other server until then. Replace the \
-             server only if the other voters form a quorum without it"
+            "writes are hanging. Fix the disk, and do not restart any other server until then. Kill the \
+             server before you move its volume. Replace it only if the other voters form a quorum without it"
         }
         _ => "it does not count toward fault tolerance. Use a faster disk, or raise --election-max",
     };
