@@ -44,7 +44,7 @@ async fn two_rebuilt_voters_lead_to_the_quorum_loss_runbook() {
         "--stopped".as_ref(),
         cluster.servers[1].data.as_os_str(),
     ]));
-    let listed = listed.exits(0).complains(&["contains no cluster data"]);
+    let listed = listed.exits(1).complains(&["contains no cluster data"]);
     assert!(!listed.stderr.contains("--token-floor"), "{listed:?}");
 }
 

@@ -1,7 +1,7 @@
 //! `raftlock list [PREFIX]`: lists the locks that are held or have waiters.
 
 use std::cmp::Reverse;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use raftlock_proto::v1::{ListLocksRequest, ListLocksResponse, LockSummary};
@@ -87,7 +87,7 @@ pub async fn execute(mut args: Args, target: Result<Target, Failure>) -> Result<
 
     let source = match &args.stopped {
         Some(dir) => {
-            let server = read_stopped_server(dir).await?;
+            let server = StoppedServer::read(dir).await?;
             if args.commands {
                 return print_restore_commands(&server, &args.prefix);
             }
@@ -99,9 +99,7 @@ pub async fn execute(mut args: Args, target: Result<Target, Failure>) -> Result<
     let mut output = Output::new(&args);
     let has_printed = print_pages(&source, &args, &mut output).await?;
 
-    if let Source::Stopped(server) = &source
-        && server.has_cluster_data()
-    {
+    if let Source::Stopped(server) = &source {
         server.explain();
     }
     if !has_printed && args.prefix.contains('*') {
@@ -115,18 +113,6 @@ pub async fn execute(mut args: Args, target: Result<Target, Failure>) -> Result<
         _ if has_printed => Ok(()),
         _ => print_no_match(&args),
     }
-}
-
-/// Reads a stopped server's data directory, and warns if it has no cluster data.
-async fn read_stopped_server(dir: &Path) -> Result<StoppedServer, Failure> {
-    let server = StoppedServer::read(dir).await?;
-    if !server.has_cluster_data() {
-        print::aside(format_args!(
-            "warning: {} contains no cluster data; use another server's directory",
-            dir.display()
-        ));
-    }
-    Ok(server)
 }
 
 fn print_restore_commands(server: &StoppedServer, prefix: &str) -> Result<(), Failure> {

@@ -33,6 +33,14 @@ impl StoppedServer {
         if let Some(corruption) = &state.corruption {
             print::aside(format_args!("warning: recent changes may be missing: {corruption}"));
         }
+
+        // A rebuilt server has no state yet. An empty list would suggest that no lock was held.
+        if state.voters().is_none() {
+            return Err(Failure::Other(format!(
+                "{} contains no cluster data; use another server's directory",
+                dir.display()
+            )));
+        }
         Ok(StoppedServer(state))
     }
 
@@ -44,11 +52,6 @@ impl StoppedServer {
 
         let last = locks.get(size - 1).map(|last| last.resource_id.clone());
         ListLocksResponse { locks, next_page_token: last.unwrap_or_default() }
-    }
-
-    /// Whether the server has ever received its cluster's state. A rebuilt server has not.
-    pub fn has_cluster_data(&self) -> bool {
-        self.0.voters().is_some()
     }
 
     /// Prints how old this state is, and how to start a new cluster.

@@ -153,15 +153,7 @@ async fn from_cluster(target: &Target, output: &mut dyn Write) -> Result<u64, Fa
 }
 
 async fn from_stopped(dir: &Path, output: &mut dyn Write) -> Result<u64, Failure> {
-    let server = StoppedServer::read(dir).await?;
-    if !server.has_cluster_data() {
-        return Err(Failure::Other(format!(
-            "{} contains no cluster data; use another server's directory",
-            dir.display()
-        )));
-    }
-
-    let StoppedServer(state) = server;
+    let StoppedServer(state) = StoppedServer::read(dir).await?;
     let written = state.written.duration_since(UNIX_EPOCH).unwrap_or_default();
     let time_ms = state.as_of().unwrap_or(written).as_millis() as i64;
     let limits =
