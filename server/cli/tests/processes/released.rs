@@ -78,7 +78,10 @@ async fn assert_opens(release: &Path) {
     processes.spawn(1);
     processes.ready().await;
     let mut of_two_servers = before.clone();
-    of_two_servers["history"].as_array_mut().expect("an array").truncate(2);
+    // The oldest data has no history.
+    if let Some(Value::Array(histories)) = of_two_servers.get_mut("history") {
+        histories.truncate(2);
+    }
     assert_preserved("", &of_two_servers, &visible_state(&processes, 2).await);
 
     processes.spawn(2);
