@@ -94,9 +94,8 @@ pub async fn run(
         if Instant::now() >= next_warning {
             next_warning = Instant::now() + LOG_EVERY;
             tracing::warn!(
-                why,
-                "this server has not been admitted to its cluster yet. That requires a leader, so run \
-                 `raftlock health` with all endpoints. If the quorum is permanently lost, {FOLLOW_RUNBOOK}"
+                "this server has not been admitted to its cluster yet: {why:?}. If the cluster has no leader, \
+                 run `raftlock health` with all endpoints. If the quorum is permanently lost, {FOLLOW_RUNBOOK}"
             );
         }
 
