@@ -196,7 +196,7 @@ class Check:
             run("docker", "run", "--rm", *options, "raftlock", "demo")
         user = run("docker", "top", SINGLE, "-o", "pid,uid").split()[-1]
         check(user == "10001", f"it runs as user {user}")
-        check("accessible to other users" not in logs_of(SINGLE), "others can read the data folder")
+        check("cannot restrict" not in logs_of(SINGLE), "others can read the data files")
         check("overlay" not in logs_of(SINGLE), "the data is in the container's own layer")
         began = time.monotonic()
         run("docker", "stop", SINGLE)

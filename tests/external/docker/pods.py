@@ -127,5 +127,5 @@ def replace_each(folder):
         run("docker", "rm", container)
         start(pod, f"{folder}/certs/raftlock")
         all_succeed()
-        check("accessible to other users" not in logs_of(container), f"others can read the data folder of {pod}")
+        check("cannot restrict" not in logs_of(container), f"others can read the data files of {pod}")
     client(folder, "lock", "job", codes=(75,))
