@@ -7,7 +7,7 @@ pub struct LockRequest {
     #[prost(string, tag = "1")]
     pub resource_id: ::prost::alloc::string::String,
     /// The owner: 1 to 256 bytes. Use a different value for each thread or process. If the owner already holds the lock with the same `request_id`,
-    /// or if neither call has one, the call returns the same fencing token and renews the lease.
+    /// the call returns the same fencing token and renews the lease.
     #[prost(string, tag = "2")]
     pub client_id: ::prost::alloc::string::String,
     /// The lease TTL in seconds, from 1 second to 24 hours. If both this field and `ttl_ms` are 0, the server's default applies.

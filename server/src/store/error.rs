@@ -97,7 +97,9 @@ pub enum StoreError {
     Foreign { file: &'static str },
 
     /// Another process has the data directory open.
-    #[error("{file} is in use by another process: each server needs its own data directory")]
+    #[error(
+        "{file} is in use by another process: each server needs its own data directory (--data-dir)"
+    )]
     InUse { file: &'static str },
 
     /// The data directory is on a file system that loses its data on reboot.

@@ -37,7 +37,7 @@ Examples:
 #[command(after_help = EXAMPLES)]
 pub struct Args {
     /// File to write, or - for stdout. An existing backup is replaced only if the new one succeeds,
-    /// and is of the same cluster.
+    /// and comes from the same cluster.
     file: PathBuf,
     /// Read a stopped server's data directory instead of a running cluster.
     #[arg(long, value_name = "DIR")]

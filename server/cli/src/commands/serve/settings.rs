@@ -102,8 +102,8 @@ pub struct ServeSettings {
     #[serde(deserialize_with = "values::number")]
     bootstrap_expect: Option<usize>,
     /// Target number of voters in a new cluster: an odd number up to 9. Three voters tolerate one
-    /// failure, and five tolerate two. Further servers are learners. Default: 5, or a larger
-    /// --bootstrap-expect.
+    /// failure, and five tolerate two. Further servers are learners. Default: 5, or
+    /// --bootstrap-expect if that is larger.
     #[arg(long, value_name = "N")]
     #[serde(deserialize_with = "values::number")]
     voters: Option<u32>,
@@ -172,9 +172,9 @@ pub struct ServeSettings {
     #[arg(long, value_name = "BYTES", value_parser = values::bytes)]
     #[serde(deserialize_with = "values::size")]
     history: Option<u64>,
-    /// Automatically remove a member that has been dead for this long, at least 10s. A learner is
-    /// promoted to replace a removed voter. Choose a value longer than any maintenance window.
-    /// Default: never.
+    /// Automatically remove a member that has been dead for this long, at least 10s. A voter is
+    /// removed only if a learner can replace it, or if three voters remain. Choose a value longer
+    /// than any maintenance window. Default: never.
     #[arg(long, value_name = "TIME", value_parser = values::duration_with_months)]
     #[serde(deserialize_with = "values::time_with_months")]
     remove_dead_after: Option<Duration>,
