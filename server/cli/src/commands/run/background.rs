@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use super::POLL_INTERVAL;
 use super::tree::{self, Tree};
+use crate::output::failure::Failure;
 use crate::output::print;
 
 /// How long the tasks may take. Without a limit, `tail -f &` would hold the lock indefinitely.
@@ -26,8 +27,8 @@ pub enum Progress {
     Finished,
     /// Check again after this time.
     Running(Duration),
-    /// The time is up. The text is the error to exit with.
-    Overdue(String),
+    /// The time is up.
+    Overdue,
 }
 
 /// The wait for a command's background tasks.
@@ -55,11 +56,7 @@ impl BackgroundTasks {
             return Progress::Running(QUICK_POLL_INTERVAL);
         }
         if waited >= WAIT_LIMIT {
-            return Progress::Overdue(format!(
-                "the command succeeded, but left {} running for {limit}, which was terminated; make the \
-                 command `wait` for it or kill it",
-                tree::names(&tasks)
-            ));
+            return Progress::Overdue;
         }
 
         if !self.has_reported {
@@ -70,5 +67,15 @@ impl BackgroundTasks {
             ));
         }
         Progress::Running(POLL_INTERVAL)
+    }
+
+    /// The error to exit with if the remaining tasks are terminated now.
+    pub fn failure(&self) -> Failure {
+        Failure::Other(format!(
+            "the command succeeded, but left {} running for {}, which was terminated; make the \
+             command `wait` for it or kill it",
+            tree::names(&self.tree.group_members()),
+            print::brief(self.since.elapsed())
+        ))
     }
 }

@@ -248,25 +248,29 @@ impl Supervisor<'_> {
             let pause = match tasks.check() {
                 Progress::Finished => return Some(0),
                 Progress::Running(pause) => pause,
-                Progress::Overdue(error) => {
-                    self.overdue_tasks = Some(Failure::Other(error));
-                    return Some(0);
-                }
+                Progress::Overdue => break,
             };
 
             let step = self.supervise(pause).await;
             // Tasks that the watchdog or a signal has terminated have not finished their work.
-            if step == ControlFlow::Break(None) || self.watchdog.has_killed() {
+            if self.watchdog.has_killed() {
                 return None;
             }
             if let Some(signal) = self.signals.ending() {
                 return Some(128 + signal);
             }
-            // The watchdog has exited. `terminate_all` finds out why.
-            if step.is_break() {
-                return Some(0);
+            match step {
+                ControlFlow::Continue(()) => {}
+                // A forgotten `sleep` must not make every host repeat a job that has succeeded.
+                ControlFlow::Break(None) if self.watchdog.now() >= self.hold_limit => break,
+                ControlFlow::Break(None) => return None,
+                // The watchdog has exited. `terminate_all` finds out why.
+                ControlFlow::Break(Some(_)) => return Some(0),
             }
         }
+
+        self.overdue_tasks = Some(tasks.failure());
+        Some(0)
     }
 
     /// Checks the lease, and handles the next report or signal, for at most `pause`. Breaks with

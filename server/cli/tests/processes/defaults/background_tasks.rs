@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use crate::cli_support::{Running, Server};
+use crate::cli_support::{Running, Server, finish};
 use crate::slow_fsync::compile_library;
 
 /// A job whose two background tasks finish when the file `go` exists.
@@ -68,5 +68,13 @@ fn after_ten_minutes_the_tasks_are_terminated_and_the_job_fails_but_is_not_repea
     assert_eq!(job.wait().code(), Some(1));
     let errors = job.rest();
     assert!(errors.contains("(sh)") && errors.contains("`wait` for it or kill it"), "{errors}");
+    assert!(is_done(&server));
+}
+
+#[test]
+fn the_maximum_hold_time_shortens_the_wait_and_the_job_is_not_repeated() {
+    let (server, dir) = (Server::start(), tempfile::tempdir().unwrap());
+    let job = job(&server, dir.path(), "once job --keep=1h --max-hold=2s");
+    finish(job).exits(1).complains(&["`wait` for it or kill it"]);
     assert!(is_done(&server));
 }
