@@ -114,11 +114,12 @@ fn check_destination(path: &Path, directory: &Path) -> io::Result<Option<OpenBac
 /// Keeps a scheduled backup of a new, empty cluster from replacing the file that a recovery needs.
 fn check_replacement(existing: OpenBackup, new: &BackupHeader, marks: u64) -> io::Result<()> {
     let (header, mut reader) = existing;
+    let mut old_marks = std::iter::from_fn(|| reader.next_mark().ok().flatten());
     let problem = match header.cluster_id {
         Some(id) if new.cluster_id.as_ref() != Some(&id) => {
             format!("it is a backup of another cluster, {id}")
         }
-        None if marks == 0 && reader.next_mark().is_ok_and(|mark| mark.is_some()) => {
+        None if marks == 0 && old_marks.any(|mark| mark.expires_ms > new.time_ms) => {
             "it has done marks, but this cluster has none".to_owned()
         }
         _ => return Ok(()),

@@ -110,3 +110,12 @@ async fn the_backup_of_a_new_cluster_does_not_replace_that_of_the_lost_one() {
     run(&cluster, "restore marks").exits(0);
     run(&cluster, "backup marks").exits(0);
 }
+
+#[tokio::test]
+async fn a_backup_without_a_cluster_id_is_replaced_once_its_marks_have_expired() {
+    let cluster = Processes::start(1, &[]).await;
+    let mut expired = marks(1);
+    expired[0]["expires_ms"] = 1.into();
+    fs::write(directory(&cluster).join("marks"), file_of(json!({}), &expired)).unwrap();
+    run(&cluster, "backup marks").exits(0);
+}
