@@ -38,7 +38,7 @@ fn session_id() -> i32 {
     0
 }
 
-/// The grant that an `unlock` or `renew` without `--id` means.
+/// The grant that an `unlock` or `renew` means.
 pub enum Grant {
     /// It is this caller's, or has no caller because it was not acquired by `raftlock lock`.
     Own(Box<LockHolder>),
@@ -52,7 +52,13 @@ impl Grant {
     /// Finds the grant among the lock's holders. `token` is the value of `--token`, which is no
     /// proof of ownership: a failed `lock --json` prints the holder's fencing token.
     pub async fn find(name: &str, token: Option<u64>, target: &Target) -> Result<Grant, Failure> {
-        let mut grants = owners_grants(name, target).await?;
+        let mut grants = owners_grants(name, target).await.map_err(|failure| match failure {
+            Failure::NotAllowed(why) => Failure::NotAllowed(format!(
+                "{why}; if you hold the lock, add `--id {}`",
+                target.id
+            )),
+            other => other,
+        })?;
         grants.retain(|grant| token.is_none_or(|token| token == grant.fencing_token));
 
         let me = current();
@@ -74,6 +80,16 @@ impl Grant {
                 "you hold {name} {} times; pass --token with the fencing token of one grant",
                 own.len()
             ))),
+        }
+    }
+
+    /// Finds the only grant of an explicit `--id`. Returns `None` if it has none or several, or may
+    /// not read the lock. The call then has no fencing token, and the server reports any problem.
+    pub async fn of_owner(name: &str, target: &Target) -> Result<Option<Grant>, Failure> {
+        match owners_grants(name, target).await {
+            Ok(mut grants) if grants.len() == 1 => Ok(grants.pop().map(Box::new).map(Grant::Own)),
+            Ok(_) | Err(Failure::NotAllowed(_)) => Ok(None),
+            Err(failure) => Err(failure),
         }
     }
 
@@ -119,13 +135,9 @@ impl Grant {
     }
 }
 
-/// The grants of a lock whose owner is `--id`. Empty without the permission to read the lock: the
-/// call that follows reports that more clearly.
-pub async fn owners_grants(name: &str, target: &Target) -> Result<Vec<LockHolder>, Failure> {
-    let mut holders = match get::holders(name, target).await {
-        Err(Failure::NotAllowed(_)) => Vec::new(),
-        holders => holders?,
-    };
+/// The grants of a lock whose owner is `--id`.
+async fn owners_grants(name: &str, target: &Target) -> Result<Vec<LockHolder>, Failure> {
+    let mut holders = get::holders(name, target).await?;
 
     // A server with an ACL file reports the owner as PRINCIPAL/ID.
     holders.retain(|holder| {

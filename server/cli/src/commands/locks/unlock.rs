@@ -6,7 +6,7 @@ use std::time::Duration;
 use raftlock_proto::limits::{KEEP_MAX, KEEP_MIN};
 use raftlock_proto::v1::{UnlockRequest, UnlockResponse};
 
-use super::caller::{self, Grant};
+use super::caller::Grant;
 use super::{get, lock, not_held};
 use crate::args::target::Target;
 use crate::args::values;
@@ -57,15 +57,13 @@ pub struct Args {
 /// Releases the lock, or reports that it is not held.
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let name = &args.resource;
-    let grant = match target.has_id {
-        true => None,
-        false => Some(Grant::find(name, args.token, target).await?),
+    // Sending a fencing token keeps a retry from releasing a later grant.
+    let grant = match (target.has_id, args.token) {
+        (false, token) => Some(Grant::find(name, token, target).await?),
+        (true, None) => Grant::of_owner(name, target).await?,
+        (true, Some(_)) => None,
     };
-    let token = match (&grant, args.token) {
-        (Some(grant), _) => Some(grant.token()),
-        (None, Some(token)) => Some(token),
-        (None, None) => token_held(name, target).await?,
-    };
+    let token = grant.as_ref().map(Grant::token).or(args.token);
     if let Some(grant) = &grant
         && (KEEP_MIN..=KEEP_MAX).contains(&args.keep)
     {
@@ -118,14 +116,4 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     }
     let denial = grant.and_then(|grant| grant.denial(name, &target.id));
     Err(denial.unwrap_or_else(|| not_held::explain(name, &target.id, &response.message)))
-}
-
-/// The fencing token with which --id holds the lock. Sending it keeps a retry from releasing a
-/// later grant. Returns `None` if --id holds no grant of this lock, or several. `Unlock` is then
-/// sent without a fencing token, and the server reports the problem.
-async fn token_held(resource: &str, target: &Target) -> Result<Option<u64>, Failure> {
-    Ok(match &caller::owners_grants(resource, target).await?[..] {
-        [grant] => Some(grant.fencing_token),
-        _ => None,
-    })
 }

@@ -56,12 +56,32 @@ fn each_caller_releases_its_own_share_of_a_shared_lock() {
 #[test]
 fn the_caller_leaves_the_users_metadata_alone() {
     let server = Server::start();
-    server.run(["lock", "job", "--metadata=caller=ann"]).exits(0);
-    server.run(["unlock", "job", "--keep=1h"]).exits(0);
-    let mark = server.run(["get", "job", "--json"]).json();
-    assert_eq!(mark["holders"][0]["metadata"], json!({ "caller": "ann" }));
+    for (name, flags) in [("a", "--keep=1h"), ("b", "--keep=1h --id=cli-client")] {
+        server.run(["lock", name, "--metadata=caller=ann"]).exits(0);
+        server.run(["unlock", name].into_iter().chain(flags.split(' '))).exits(0);
+        let mark = server.run(["get", name, "--json"]).json();
+        assert_eq!(mark["holders"][0]["metadata"], json!({ "caller": "ann" }));
+    }
 
     let largest = format!("--metadata=k={}", "x".repeat(4_095));
     server.run(["lock", "large", &largest]).exits(2).complains(&["pass a unique --id"]);
     server.run(["lock", "large", &largest, "--id=ann"]).exits(0);
+}
+
+#[test]
+fn a_holder_that_has_lost_its_permission_is_told_how_to_release_the_lock() {
+    let dir = tempfile::tempdir().unwrap();
+    let acl = dir.path().join("auth.toml");
+    let allow = |pattern| {
+        std::fs::write(&acl, format!("[anonymous]\nobserve = true\nlock = ['{pattern}']\n"))
+    };
+    allow("job").unwrap();
+    let mut server = Server::with(|serve| _ = serve.arg("--auth").arg(&acl));
+    server.run(["lock", "job", "--ttl=1h"]).exits(0);
+
+    server.stop(libc::SIGTERM);
+    allow("other").unwrap();
+    server.start_with(|serve| _ = serve.arg("--auth").arg(&acl));
+    server.run(["unlock", "job"]).exits(77).complains(&["add `--id cli-client`"]);
+    server.run(["unlock", "job", "--id=cli-client"]).exits(0);
 }
