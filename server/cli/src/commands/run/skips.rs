@@ -32,7 +32,7 @@ pub fn report(done: &Done, keep: Keep, waited: Duration) -> Result<(), Failure> 
     } else if keep.is_mark_of_another_job(last_run + waited + done.remaining) {
         return Err(Failure::Other(format!(
             "skipped {name}: {owner} marked it done only until {next}, so another job probably uses the same lock name; \
-             give each job its own name. If you have changed --every or --keep, clear the mark with `{}`",
+             give each job its own name. If you have changed --every, --min-gap or --keep, clear the mark with `{}`",
             shell::command("revoke", name, "")
         )));
     } else if std::io::stderr().is_terminal() {
