@@ -42,7 +42,7 @@ fn a_copy_finds_its_original_across_a_slow_link() {
         let [_, original, _] = cluster.bootstrap().await;
         cluster.set_round_trip(Duration::from_millis(200)).await;
         cluster.restore_disk("n4", cluster.copy_disk(original));
-        assert_refuses(cluster, "n4", "the original server is running").await;
+        assert_refuses(cluster, "n4", "the original server was running").await;
     });
 }
 
@@ -57,7 +57,7 @@ fn a_copy_finds_an_original_that_has_moved() {
         sleep(RECORDING_TIME).await;
 
         cluster.restore_disk("n5", cluster.copy_disk("n4"));
-        assert_refuses(cluster, "n5", "the original server is running at n4").await;
+        assert_refuses(cluster, "n5", "the original server was running at n4").await;
     });
 }
 
@@ -195,7 +195,7 @@ async fn start_copies(cluster: &Cluster, originals: &[Server]) {
 
     for (original, copy) in pairs() {
         cluster.restore_disk(copy, cluster.copy_disk(original));
-        assert_refuses(cluster, copy, "the original server is running").await;
+        assert_refuses(cluster, copy, "the original server was running").await;
     }
     load.continues().await;
     assert_eq!(cluster.status(originals[0]).term, term);
