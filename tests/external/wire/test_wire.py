@@ -52,7 +52,7 @@ def use_every_call(client: Grpc | Http | Connect) -> int:
     locked = client.call("Lock", lock)
     expect(locked, success=True, message="Lock acquired")
     token = locked["fencing_token"]
-    expect(client.call("Lock", lock), success=True, fencing_token=token)
+    expect(client.call("Lock", lock), success=None, holder="worker-42")
     expect(client.call("Lock", {**lock, "client_id": "worker-7"}), success=None, holder="worker-42", holder_count=1)
     expect(client.call("Renew", {**lock, "ttl_seconds": 2 * TTL_SECONDS}), success=True)
     hold = {"resource_id": "job-123", "client_id": "worker-42", "fencing_token": token}
