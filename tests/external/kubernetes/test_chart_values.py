@@ -77,7 +77,11 @@ def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
 )
 def test_existing_values_render_the_same_objects(previous: Path, values: list[str]) -> None:
     flags = ["--no-hooks", f"--values={previous}/values.yaml"]
-    assert render(values, *flags) == render(values, *flags, chart=previous)
+    before = render(values, *flags, chart=previous)
+    # The servers choose the number of voters themselves, and an existing cluster keeps its target.
+    server = before["StatefulSet/raftlock"]["spec"]["template"]["spec"]["containers"][0]
+    server["env"] = [variable for variable in server["env"] if variable["name"] != "RAFTLOCK_VOTERS"]
+    assert render(values, *flags) == before
 
 
 @pytest.mark.parametrize("values", [[], EVERYTHING], ids=["defaults", "everything"])
