@@ -22,10 +22,10 @@ pub struct Guard {
     held: OfProcess<Mutex<Option<LockGuard>>>,
     /// Set while a `with` block is open.
     block: OfProcess<Mutex<Option<Work>>>,
-    /// The error text for an *overdue* lock: one that has exceeded its maximum hold time.
-    /// `take_overdue` removes the guard from `held` and saves the text here, so that later calls
-    /// still report the lock as lost rather than released.
-    overdue: OnceLock<String>,
+    is_block: bool,
+    /// The cause and error text of a loss, saved when a lost guard is removed from `held`, so that
+    /// later calls still report the lock as lost rather than released.
+    loss: OnceLock<(LostReason, String)>,
 }
 
 impl Guard {
@@ -33,19 +33,23 @@ impl Guard {
         let names = guard.names().to_vec();
         let token = guard.token().get();
         let held = OfProcess::new(Mutex::new(Some(guard)));
+        let is_block = block.is_some();
         let block = OfProcess::new(Mutex::new(block));
-        Guard { names, token, held, block, overdue: OnceLock::new() }
+        Guard { names, token, held, block, is_block, loss: OnceLock::new() }
     }
 
     fn take_block(&self) -> Option<Work> {
         lock(self.block.get()?).take()
     }
 
-    /// Whether the client is closed, but keeps the lock for an open block.
-    fn is_kept_for_block(&self, py: Python<'_>) -> bool {
-        self.ask(py, LockGuard::state)
-            .is_ok_and(|state| state == GuardState::Lost(LostReason::ClientClosed))
-            && self.block.get().is_some_and(|block| lock(block).is_some())
+    /// Whether the client is closed, but the holder can still release the lock without an error. A
+    /// block cannot, once it has ended after noticing the close.
+    fn outlives_close(&self, py: Python<'_>) -> bool {
+        let state = self.ask(py, LockGuard::state);
+        let is_closed =
+            state.is_ok_and(|state| state == GuardState::Lost(LostReason::ClientClosed));
+        let is_block_open = self.block.get().is_some_and(|block| lock(block).is_some());
+        is_closed && (!self.is_block || is_block_open)
     }
 
     /// Calls the closure with the guard. Fails if the guard has been released or belongs to the
@@ -57,30 +61,29 @@ impl Guard {
     }
 
     fn gone(&self, py: Python<'_>) -> PyErr {
-        match self.overdue.get() {
-            Some(detail) => convert::lost(py, LostReason::MaxHold, detail),
+        match self.loss.get() {
+            Some((reason, detail)) => convert::lost(py, *reason, detail),
             None => convert::error(py, &LostReason::Released.into()),
         }
     }
 
-    /// Takes the guard if it has exceeded its maximum hold time. Such a guard reports its lock as
-    /// lost, but the cluster keeps the lock held until it is released or its lease expires.
-    fn take_overdue(&self) -> Option<LockGuard> {
-        let is_overdue =
-            |guard: &mut LockGuard| guard.state() == GuardState::Lost(LostReason::MaxHold);
-        let guard = lock(self.held.get()?).take_if(is_overdue)?;
-        self.overdue.get_or_init(|| guard.loss_detail().unwrap_or_default());
+    /// Takes the guard if it reports its lock as lost for this reason.
+    fn take_lost(&self, reason: LostReason) -> Option<LockGuard> {
+        let is_lost = |guard: &mut LockGuard| guard.state() == GuardState::Lost(reason);
+        let guard = lock(self.held.get()?).take_if(is_lost)?;
+        self.loss.get_or_init(|| (reason, guard.loss_detail().unwrap_or_default()));
         Some(guard)
     }
 
     /// Takes the guard in order to release it. Fails if the lock is lost, and leaves the guard in
     /// place so that Python can still read its state. The exceptions are still held on the cluster:
-    /// an overdue lock, and one that is kept for a block.
+    /// a lock past its maximum hold time, and a lock of a closed client.
     fn take(&self, py: Python<'_>) -> PyResult<LockGuard> {
         if let Err(lost) = self.check(py)
-            && !self.is_kept_for_block(py)
+            && !self.outlives_close(py)
         {
-            return self.take_overdue().ok_or(lost);
+            let overdue = self.take_lost(LostReason::MaxHold);
+            return overdue.or_else(|| self.take_lost(LostReason::ClientClosed)).ok_or(lost);
         }
 
         let held = self.held.get().ok_or_else(|| convert::inherited(py))?;
@@ -101,7 +104,7 @@ impl Guard {
             Ok(GuardState::Held) => "held",
             Ok(GuardState::AtRisk) => "at_risk",
             Ok(GuardState::Revoked) => "revoked",
-            Err(_) if self.held.get().is_some() && self.overdue.get().is_none() => "released",
+            Err(_) if self.held.get().is_some() && self.loss.get().is_none() => "released",
             _ => "lost",
         }
     }
@@ -127,8 +130,7 @@ impl Guard {
     fn lost(&self, py: Python<'_>) -> PyResult<Call> {
         let held = self.held.get().ok_or_else(|| convert::inherited(py))?;
         let lost = lock(held).as_ref().map(LockGuard::lost);
-        let gone =
-            if self.overdue.get().is_some() { LostReason::MaxHold } else { LostReason::Released };
+        let gone = self.loss.get().map_or(LostReason::Released, |(reason, _)| *reason);
 
         let reason = async move {
             match lost {
@@ -162,11 +164,11 @@ impl Guard {
         let _ = self.ask(py, |guard| guard.expire(reason));
     }
 
-    /// If the lock is overdue, drops the guard without releasing the lock. Python calls this after
-    /// canceling the work that the lock protects. Threads started by that work may still be
-    /// running, so the lock must stay held until its lease expires.
+    /// If the lock has exceeded its maximum hold time, drops the guard without releasing the lock.
+    /// Python calls this after canceling the work that the lock protects. Threads started by that
+    /// work may still be running, so the lock must stay held until its lease expires.
     fn abandon_if_overdue(&self) {
-        drop(self.take_overdue().map(LockGuard::for_aborted_work));
+        drop(self.take_lost(LostReason::MaxHold).map(LockGuard::for_aborted_work));
     }
 
     /// Records that the block's work has returned or failed. Raises `LockLost` if the lock was lost
@@ -180,8 +182,7 @@ impl Guard {
         Ok(())
     }
 
-    /// Lets a closed client free the lock. Without an earlier `complete_block`, the work counts
-    /// as canceled.
+    /// Without an earlier `complete_block`, the work counts as canceled.
     fn end_block(&self) {
         drop(self.take_block());
     }
@@ -191,6 +192,22 @@ impl Guard {
     fn discard(&self, py: Python<'_>) {
         self.end_block();
         drop(self.take(py));
+    }
+
+    /// Like `discard`, for a client that is about to close. Later calls report the lock as lost.
+    fn discard_for_close(&self, py: Python<'_>) {
+        self.end_block();
+        let Ok(guard) = self.take(py) else { return };
+
+        let reason = LostReason::ClientClosed;
+        self.loss.get_or_init(|| (reason, reason.to_string()));
+        drop(guard);
+    }
+
+    /// Keeps `close` from waiting for this guard's release.
+    fn exempt_from_close_wait(&self, py: Python<'_>) {
+        // An error means that the guard is already gone, so there is nothing to do.
+        let _ = self.ask(py, LockGuard::exempt_from_close_wait);
     }
 
     /// Sends the release immediately. The returned call waits for the cluster's response.

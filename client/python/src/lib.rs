@@ -167,7 +167,7 @@ impl Client {
 
     #[pyo3(signature = (
         names, *, wait, ttl, max_hold, lock_delay, metadata, shared, permits, auto_renew,
-        schedule=None, candidate=false, marks_done=false, is_block=false
+        schedule=None, age=None, candidate=false, marks_done=false, is_block=false
     ))]
     #[allow(clippy::too_many_arguments, reason = "Python's keyword arguments")]
     fn acquire(
@@ -183,6 +183,7 @@ impl Client {
         permits: Option<(u32, u32)>,
         auto_renew: bool,
         schedule: Option<ScheduleArguments<'_>>,
+        age: Option<Bound<'_, PyAny>>,
         candidate: bool,
         marks_done: bool,
         is_block: bool,
@@ -212,7 +213,8 @@ impl Client {
             None => acquiring,
         };
         if let Some(schedule) = schedule {
-            acquiring = acquiring.scheduled(convert::schedule(schedule)?, Duration::ZERO);
+            let age = age.map_or(Ok(Duration::ZERO), |age| duration(&age, "age"))?;
+            acquiring = acquiring.scheduled(convert::schedule(schedule)?, age);
         }
         if marks_done {
             acquiring = acquiring.marks_done();
@@ -302,7 +304,7 @@ fn check_keep(py: Python<'_>, keep: Bound<'_, PyAny>) -> PyResult<()> {
     raftlock::check_keep(duration(&keep, "keep")?).map_err(|error| convert::error(py, &error))
 }
 
-/// Returns how many seconds to keep a periodic job's lock marked done, for a run that started
+/// Returns how many seconds to keep a periodic job's lock marked done, if `every` was called
 /// `elapsed` ago.
 #[pyfunction]
 fn keep_of_run(schedule: ScheduleArguments<'_>, elapsed: Bound<'_, PyAny>) -> PyResult<f64> {
