@@ -331,9 +331,8 @@ export interface LockClient {
    * whether this call ran `work`. If `work` throws, another host can run it. Rejects with
    * `MayRunAgain` if `work` completed but the done mark was not confirmed.
    *
-   * If `signal.aborted`, `signal.throwIfAborted()` or `lock.check()` has reported that the client
-   * was closed, `work` may have stopped early. This method then sets no done mark and rejects with
-   * `MayRunAgain`, unless `work` has called `lock.finish`.
+   * If the client is closed while `work` runs, `work` may have stopped early. This method then sets
+   * no done mark and rejects with `MayRunAgain`, unless `work` has called `lock.finish`.
    */
   once(name: string, options: OnceOptions, work: Work<unknown>): Promise<boolean>;
 

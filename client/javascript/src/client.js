@@ -259,7 +259,6 @@ class Client {
     return this.#cluster.track(
       this.#hold({ ...terms, marksDone: true }).then(
         async (hold) => {
-          hold.beginJob();
           await run(hold, work);
           await hold.finishJob(keep());
           return true;

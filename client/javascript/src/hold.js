@@ -36,8 +36,6 @@ class Hold {
   #limitTimer;
   /** @type {{ reason: unknown } | undefined} Set once the holder must stop. */
   #told;
-  /** Whether the holder has checked its signal and found it aborted. */
-  #hasSeenStop = false;
   /**
    * Created on first use: a signal costs as much as the rest of an acquire.
    * @type {AbortController | undefined}
@@ -105,30 +103,16 @@ class Hold {
     if (this.#told) this.signal.throwIfAborted();
   }
 
-  /** Starts tracking whether the work observes an abort, through its signal or through `check`. */
-  beginJob() {
-    const { signal } = this;
-    const isAborted = () =>
-      (this.#hasSeenStop ||= Reflect.get(Object.getPrototypeOf(signal), "aborted", signal));
-    const throwIfAborted = () => {
-      if (isAborted()) throw signal.reason;
-    };
-    Object.defineProperties(signal, {
-      aborted: { get: isAborted, configurable: true },
-      throwIfAborted: { value: throwIfAborted, configurable: true, writable: true },
-    });
-  }
-
   /**
-   * Like `finish`, after the work has returned. Work that saw the client close may have stopped
-   * early, so it is not done.
+   * Like `finish`, after the work has returned. If the client was closed, the work may have
+   * stopped early, so it is not done.
    * @param {number} keep
    */
   async finishJob(keep) {
-    if (!this.#hasSeenStop || !this.check() || this.loss) return this.finish(keep);
+    if (!this.#told || !this.check() || this.loss) return this.finish(keep);
     await this.releaseAndConfirm();
-    const message = `the client was closed and the work for ${this.terms.names[0]} was told to stop; it may run again`;
-    throw new MayRunAgain(message, { cause: this.#told?.reason, reason: "not_holder" });
+    const message = `the client was closed and the work for ${this.terms.names[0]} was told to stop, so it may run again; if it runs to its end anyway, close the client after it, or call lock.finish as its last step`;
+    throw new MayRunAgain(message, { cause: this.#told.reason, reason: "not_holder" });
   }
 
   /**

@@ -193,15 +193,19 @@ const commands = {
  * @param {(given: import("raftlock").LockOptions, work: import("raftlock").Work<void>) => Promise<boolean>} call
  */
 async function job(task, words, call) {
-  const { stubborn, ...given } = options(words);
+  const { stubborn, quiet, ...given } = options(words);
   try {
     const ranHere = await call({ ...given, signal: task.canceled.signal }, async (signal, lock) => {
       task.lock = lock;
       task.say(`working ${lock.token}`);
       await aborted(task.stop.signal, ...(stubborn ? [] : [signal]));
-      if (!stubborn) signal.throwIfAborted();
+      if (!stubborn && !quiet) signal.throwIfAborted();
       task.canceled.signal.throwIfAborted();
       if (task.stop.signal.reason === FAILED) throw FAILED;
+
+      // A job that runs to its end despite a close must say so.
+      const keep = given.keep ?? given.period;
+      if (stubborn && keep && signal.reason instanceof ClientClosed) await lock.finish(keep);
     });
     if (!ranHere) return false;
     task.say("ran");

@@ -27,7 +27,7 @@ describe("a job whose client is closed", TOGETHER, () => {
           client.close();
           observe(signal, lock);
         }),
-        MayRunAgain,
+        { name: "MayRunAgain", message: /call lock.finish as its last step/ },
       );
       assert.deepEqual(
         calls.Unlock.map(({ keepMs }) => keepMs ?? 0),
@@ -36,22 +36,43 @@ describe("a job whose client is closed", TOGETHER, () => {
     });
   }
 
-  it("is done if it asked only before, or finishes anyway", async (t) => {
-    for (const finishes of [false, true]) {
-      const { client, calls } = await fake(t);
-      assert.equal(
-        await client.once("a", { keep: HOUR }, async (signal, lock) => {
-          assert.equal(signal.aborted, false);
-          client.close();
-          if (finishes && signal.aborted) await lock.finish(HOUR);
-        }),
-        true,
-      );
-      assert.deepEqual(
-        calls.Unlock.map(({ keepMs }) => keepMs),
-        [HOUR],
-      );
-    }
+  it("is not done if an abort listener has stopped it", async (t) => {
+    const { client, calls } = await fake(t);
+    const work = (/** @type {AbortSignal} */ signal) =>
+      new Promise((resolve) => {
+        signal.addEventListener("abort", resolve);
+        client.close();
+      });
+
+    await assert.rejects(client.every("a", { period: HOUR }, work), MayRunAgain);
+    assert.deepEqual(
+      calls.Unlock.map(({ keepMs }) => keepMs),
+      [undefined],
+    );
+  });
+
+  it("is done if it calls finish", async (t) => {
+    const { client, calls } = await fake(t);
+    const ranHere = await client.once("a", { keep: HOUR }, async (_, lock) => {
+      client.close();
+      await lock.finish(HOUR);
+    });
+
+    assert.equal(ranHere, true);
+    assert.deepEqual(
+      calls.Unlock.map(({ keepMs }) => keepMs),
+      [HOUR],
+    );
+  });
+
+  it("is done if a shutdown cancels its wait, and closes the client after it", async (t) => {
+    const { client, calls } = await fake(t);
+    const stop = new AbortController();
+    const ranHere = await client.once("a", { keep: HOUR, signal: stop.signal }, () => stop.abort());
+    await client.close();
+
+    assert.equal(ranHere, true);
+    assert.equal(calls.Unlock[0].keepMs, HOUR);
   });
 });
 
