@@ -176,7 +176,10 @@ export interface EveryOptions extends Omit<LockOptions, "shared" | "permits" | "
 /** One lock name, or up to 64 names to acquire all or nothing. */
 export type Names = string | readonly string[];
 
-/** A function that runs while a lock is held. It must stop when `signal` aborts. */
+/**
+ * A function that runs while a lock is held. It must stop when `signal` aborts. If it returns a
+ * generator, which would run without the lock, the call rejects with `InvalidArgument`.
+ */
 export type Work<T> = (signal: AbortSignal, lock: Lock) => T | PromiseLike<T>;
 
 /** Describes the revocation of a lock. */

@@ -399,9 +399,10 @@ async function run(hold, work) {
   try {
     lock.check();
     const result = await work(lock.signal, lock);
-    if (types.isGeneratorObject(result)) {
-      hold.warn("the callback returned a generator, which will run without the lock");
-    }
+    demand(
+      !types.isGeneratorObject(result),
+      "the callback returned a generator, which would run without the lock; iterate it inside the callback",
+    );
     return result;
   } catch (error) {
     hold.keepIfCanceled(error);

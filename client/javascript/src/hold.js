@@ -93,11 +93,6 @@ class Hold {
     return this.#controller.signal;
   }
 
-  /** @param {string} message */
-  warn(message) {
-    this.#owner.reporter.warn(`${this.terms.names.join(", ")}: ${message}`);
-  }
-
   /** Throws the signal's reason if the holder must stop. */
   throwIfTold() {
     if (this.#told) this.signal.throwIfAborted();

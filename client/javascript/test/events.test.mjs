@@ -48,16 +48,6 @@ describe("events", TOGETHER, () => {
     );
   });
 
-  it("warns of a generator that would run without its lock", async (t) => {
-    const { client, warnings } = observed(t, [await fake(t, {})]);
-    await client.using("a", () => [1]);
-    assert.equal(warnings.length, 0);
-    await client.using("a", async function* rows() {
-      yield 1;
-    });
-    assert.match(warnings[0], /will run without the lock/);
-  });
-
   it("names each server's last error in a loss", async (t) => {
     const server = await fake(t, { Renew: () => refusal("unauthenticated") });
     const { reason, message } = await aborted((await server.client.lock("a", { ttl })).signal);

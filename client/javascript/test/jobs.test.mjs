@@ -1,9 +1,11 @@
-// `once`, `every` and `lead`, with a client that closes, and with servers that are out of capacity.
+// What `using`, `once`, `every` and `lead` make of their work, a close, and servers that cannot
+// serve them. Needs `raftlock` in PATH.
 import assert from "node:assert/strict";
 import { describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { ClientClosed, LimitReached, MayRunAgain } from "raftlock";
-import { TOGETHER, fake, observed, refusal } from "./fake.mjs";
+import { startServer } from "raftlock/testing";
+import { TOGETHER, clientOf, fake, observed, refusal } from "./fake.mjs";
 
 const HOUR = 3_600_000;
 const noWork = () => {};
@@ -73,6 +75,52 @@ describe("a job whose client is closed", TOGETHER, () => {
 
     assert.equal(ranHere, true);
     assert.equal(calls.Unlock[0].keepMs, HOUR);
+  });
+});
+
+describe("work that returns a generator", TOGETHER, () => {
+  const generators = {
+    *plain() {
+      yield 1;
+    },
+    async *async() {
+      yield 1;
+    },
+  };
+  for (const [kind, work] of Object.entries(generators)) {
+    it(`fails, and sets no done mark (${kind})`, async (t) => {
+      const { client, calls } = await fake(t);
+      const rejection = { name: "InvalidArgument", message: /iterate it inside the callback/ };
+
+      await assert.rejects(client.using("a", work), rejection);
+      await assert.rejects(client.lead("a", work), rejection);
+      await assert.rejects(client.once("a", { keep: HOUR }, work), rejection);
+      assert.deepEqual(
+        calls.Unlock.map(({ keepMs }) => keepMs),
+        [undefined, undefined, undefined],
+      );
+    });
+  }
+
+  it("may return another iterator, or a function", async (t) => {
+    const { client } = await fake(t);
+    for (const result of [[1].values(), noWork]) {
+      assert.equal(await client.using("a", () => result), result);
+    }
+  });
+});
+
+describe("nested locks", TOGETHER, () => {
+  it("allows shared locks and permits, and a task that waits for its parent's lock", async (t) => {
+    const server = await startServer();
+    const client = clientOf(t, server);
+    t.after(() => server.stop());
+
+    for (const mode of [{ shared: true }, { capacity: 2 }]) {
+      assert.equal(await client.using("a", mode, () => client.using("a", mode, () => 7)), 7);
+    }
+    const { child } = await client.using("a", () => ({ child: client.using("a", () => 7) }));
+    assert.equal(await child, 7);
   });
 });
 
