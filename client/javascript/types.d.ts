@@ -353,9 +353,9 @@ export interface LockClient {
 
   /**
    * Leader election. Like `using`, but if the lock is lost, waits for `work` to settle, reacquires
-   * the lock, and calls `work` again. While a quota, the lock table, the lock's queue or the
-   * leader's disk is full, retries about once a second, within `wait`, and emits a
-   * `RaftLockWarning` process warning once a minute.
+   * the lock, and calls `work` again. While no server responds, or a quota, the lock table, the
+   * lock's queue or the leader's disk is full, it retries within `wait`, and emits a
+   * `RaftLockWarning` process warning once a minute. To fail on a wrong address, call `get` first.
    */
   lead<T>(names: Names, work: Work<T>): Promise<T>;
   lead<T>(names: Names, options: LockOptions, work: Work<T>): Promise<T>;

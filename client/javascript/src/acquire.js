@@ -2,7 +2,7 @@
 // none, and only try the others. That would rarely get several busy locks, so even rounds wait for
 // the locks in order.
 "use strict";
-const { isOutOfCapacity } = require("./capacity.js");
+const { isTemporary } = require("./candidate.js");
 const { Claim } = require("./claim.js");
 const { now } = require("./clock.js");
 const { AlreadyDone, NotAcquired, Unavailable } = require("./errors.js");
@@ -66,7 +66,7 @@ async function acquire(
       }
     } catch (error) {
       for (const claim of claims) claim.abandon();
-      if (!candidate || !isOutOfCapacity(error) || now() >= end) throw error;
+      if (!candidate || !isTemporary(error) || now() >= end) throw error;
       await candidate.pause(first, error, { end, signal });
       continue;
     }

@@ -3,7 +3,7 @@
 "use strict";
 const { acquire } = require("./acquire.js");
 const { types } = require("./builtins.js").util;
-const { Candidate } = require("./capacity.js");
+const { Candidate } = require("./candidate.js");
 const { now } = require("./clock.js");
 const { CALL_TIMEOUT, Cluster } = require("./cluster.js");
 const { AlreadyDone, ClientClosed, LockLost, NotAcquired } = require("./errors.js");

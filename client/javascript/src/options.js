@@ -43,7 +43,7 @@ const CLIENT_OPTIONS = [
  */
 /** @typedef {ReturnType<typeof clientDefaults>} Defaults */
 /** @typedef {{ scheduled?: ScheduledRun, marksDone?: boolean }} Job */
-/** @typedef {Job & { candidate?: import("./capacity.js").Candidate, isUnscoped?: boolean }} Form */
+/** @typedef {Job & { candidate?: import("./candidate.js").Candidate, isUnscoped?: boolean }} Form */
 /** @typedef {ReturnType<typeof lockTerms> & Form} Terms */
 
 /**

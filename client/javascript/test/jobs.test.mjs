@@ -3,9 +3,9 @@
 import assert from "node:assert/strict";
 import { describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { ClientClosed, LimitReached, MayRunAgain } from "raftlock";
+import { ClientClosed, LimitReached, MayRunAgain, PermissionDenied, Unavailable } from "raftlock";
 import { startServer } from "raftlock/testing";
-import { TOGETHER, clientOf, fake, observed, refusal } from "./fake.mjs";
+import { GRANT, HANG_UP, TOGETHER, clientOf, fake, observed, refusal } from "./fake.mjs";
 
 const HOUR = 3_600_000;
 const noWork = () => {};
@@ -210,6 +210,27 @@ describe("lead", TOGETHER, () => {
     assert.equal(await client.lead("patient", () => "led"), "led");
     assert.deepEqual(warnings, ["cannot join the election for patient: no room; retrying"]);
     assert.ok(calls.Lock[1].at - calls.Lock[0].at > 490);
+  });
+
+  it("waits for a server that starts after the connect timeout, and says why", async (t) => {
+    /** @type {string[]} */
+    const warnings = [];
+    process.on("warning", ({ message }) => message.includes("early") && warnings.push(message));
+    const server = await fake(t, { Lock: () => (warnings.length === 0 ? HANG_UP : GRANT) });
+    const { client } = observed(t, [server], { connectTimeout: undefined });
+
+    assert.equal(await client.lead("early", () => "led"), "led");
+    assert.equal(warnings.length, 1);
+    assert.match(warnings[0], /cannot join the election for early: cluster unavailable: 127/);
+  });
+
+  it("gives up on an absent server after its wait, and on denied credentials", async (t) => {
+    const absent = await fake(t, { Lock: () => HANG_UP });
+    const { client } = observed(t, [absent], { connectTimeout: 50 });
+    await assert.rejects(client.lead("a", { wait: 200 }, noWork), Unavailable);
+
+    const denying = await fake(t, { Lock: () => refusal("unauthenticated") });
+    await assert.rejects(denying.client.lead("a", noWork), PermissionDenied);
   });
 
   it("stops retrying after its wait, or at close", async (t) => {

@@ -1,6 +1,8 @@
-// Retries for `lead`, which keeps campaigning while the cluster has no capacity for its request.
+// Retries for `lead`, which keeps campaigning while the cluster is unreachable, or has no
+// capacity for its request.
 "use strict";
 const { now } = require("./clock.js");
+const { Unavailable } = require("./errors.js");
 const { within } = require("./waiting.js");
 const { refusalOf } = require("./wire.js");
 
@@ -10,7 +12,7 @@ const { refusalOf } = require("./wire.js");
  */
 const PAUSE = 1000;
 /**
- * How often the rejection is reported again, so that it appears in the recent logs of a waiting
+ * How often the error is reported again, so that it appears in the recent logs of a waiting
  * service.
  */
 const REPORT_INTERVAL = 60_000;
@@ -19,16 +21,16 @@ class Candidate {
   #quietUntil = -Infinity;
 
   /**
-   * Reports the rejection and waits before the next attempt, until `end` at the latest.
+   * Reports the error and waits before the next attempt, until `end` at the latest.
    * @param {string} name
-   * @param {unknown} rejection
+   * @param {unknown} error
    * @param {{ end: number, signal?: AbortSignal }} bounds
    */
-  async pause(name, rejection, { end, signal }) {
+  async pause(name, error, { end, signal }) {
     if (now() >= this.#quietUntil) {
       this.#quietUntil = now() + REPORT_INTERVAL;
       process.emitWarning(
-        `cannot join the election for ${name}: ${refusalOf(rejection).message}; retrying`,
+        `cannot join the election for ${name}: ${Object(error).message}; retrying`,
         "RaftLockWarning",
       );
     }
@@ -37,11 +39,12 @@ class Candidate {
 }
 
 /**
- * Whether a quota, the lock table, a queue or the leader's disk is full.
+ * Whether no server has responded, or a quota, the lock table, a queue or the leader's disk is full.
  * @param {unknown} error
  */
-function isOutOfCapacity(error) {
+function isTemporary(error) {
+  if (error instanceof Unavailable) return true;
   return ["LIMIT_REACHED", "QUEUE_FULL", "DISK_LOW"].includes(refusalOf(error).reason ?? "");
 }
 
-module.exports = { Candidate, isOutOfCapacity };
+module.exports = { Candidate, isTemporary };
