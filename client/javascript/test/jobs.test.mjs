@@ -225,7 +225,7 @@ describe("lead", TOGETHER, () => {
   });
 
   it("gives up on an absent server after its wait, and on denied credentials", async (t) => {
-    const absent = await fake(t, { Lock: () => HANG_UP });
+    const absent = await fake(t, { Lock: () => HANG_UP, Unlock: () => HANG_UP });
     const { client } = observed(t, [absent], { connectTimeout: 50 });
     await assert.rejects(client.lead("a", { wait: 200 }, noWork), Unavailable);
 
