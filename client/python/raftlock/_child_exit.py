@@ -20,17 +20,30 @@ def register_exit_handlers() -> None:
 
 
 def _finalize() -> None:
-    try:
-        if sys.version_info < (3, 13):
-            _join_threads()
-    finally:
-        for handler in exit_handlers:
-            handler()
+    if not _will_join_threads():
+        _run_handlers()
+        return
+
+    # Joining the threads here could hang: the child has yet to stop its daemon processes, and to print its traceback.
+    join_threads = threading._shutdown  # type: ignore[attr-defined]
+
+    def join_threads_and_run_handlers() -> None:
+        try:
+            join_threads()
+        finally:
+            _run_handlers()
+
+    threading._shutdown = join_threads_and_run_handlers  # type: ignore[attr-defined]
 
 
-def _join_threads() -> None:
+def _will_join_threads() -> bool:
     """Older Pythons join a child's threads only after its finalizers, but those threads may still be working under a lock."""
+    if sys.version_info >= (3, 13) or threading._SHUTTING_DOWN:  # type: ignore[attr-defined]
+        return False
     current = threading.current_thread()
-    if any(thread is not current and not thread.daemon for thread in threading.enumerate()):
-        # The child would call this next. Unlike `Thread.join`, it first stops an idle `ThreadPoolExecutor`.
-        threading._shutdown()  # type: ignore[attr-defined]
+    return any(thread is not current and not thread.daemon for thread in threading.enumerate())
+
+
+def _run_handlers() -> None:
+    for handler in exit_handlers:
+        handler()
