@@ -373,9 +373,9 @@ class AsyncLock(LockBase["AsyncGuard"]):
             return None
 
     async def release(self) -> None:
-        """Release the lock. Raise `LockLost` if it was already lost."""
+        """Release the lock. Raise `LockLost` if it was already lost, or `RuntimeError` if this task's last `acquire` failed."""
         caller = asyncio.current_task()
-        await _warn(self._mistaken_release(caller))
+        self._check_may_release(caller)
         await self._take_acquired(caller)._end()
 
     def _caller(self) -> object:

@@ -17,7 +17,7 @@ from ._child_exit import register_exit_handlers
 from ._events import Reader, check_hook, start_client
 from ._releases import Releases
 from ._types import ClientClosed, InvalidArgument, LockEvent, LockLost, RaftLockError, Revocation, Unavailable
-from ._unreleased import Acquisitions, KeptGuard, acquired, keep
+from ._unreleased import Acquisitions, KeptGuard, acquired, has_exited, keep
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -217,6 +217,7 @@ class GuardBase(KeptGuard):
         self._background_release = background_release
         # The thread or task that has called `__enter__` itself.
         self._entered_by: object = None
+        self._acquired_at = 0.0
         self._is_marked = False
         # Whether the client was closed during this guard's block.
         self._is_closed = False
@@ -417,8 +418,9 @@ class LockBase(Generic[GuardT]):
         raise NotImplementedError
 
     def _keep_acquired(self, caller: object, guard: GuardT) -> None:
-        if _failed:
-            _failed.pop(caller, None)
+        if _failed and caller in _failed:
+            _failed[caller].pop(self, None)
+        guard._acquired_at = time.monotonic()
         guard._ttl = self._options["ttl"] or self._client._settings["default_ttl"]
         guard._noted_in = weakref.ref(self._acquired)
         self._acquired[guard] = caller
@@ -426,16 +428,21 @@ class LockBase(Generic[GuardT]):
 
     def _note_failure(self, caller: object) -> None:
         if caller is not None:
-            _failed[caller] = weakref.ref(self)
+            _failed.setdefault(caller, weakref.WeakKeyDictionary())[self] = time.monotonic()
 
-    def _mistaken_release(self, caller: object) -> str | None:
-        """Describes a release by a caller whose last acquire failed, which frees the lock under another thread or task."""
-        failed = _failed.get(caller) if _failed and caller is not None else None
-        if failed is None or failed() is not self or not self._acquired or caller in self._acquired.copy().values():
-            return None
-        return (
-            f"{self}: release() by a caller whose last acquire failed frees another holder's lock. Release only after a successful acquire"
-        )
+    def _check_may_release(self, caller: object) -> None:
+        """Rejects a release by a caller whose last acquire failed, which would free the lock under another thread or task."""
+        failed_at = _failed[caller].get(self) if _failed and caller in _failed else None
+        if failed_at is None or not self._acquired:
+            return
+
+        for guard, holder in self._acquired.copy().items():
+            # The caller may have retried in a short-lived task, as `asyncio.wait_for` does on Python 3.11.
+            may_be_retry = has_exited(holder) and guard._acquired_at > failed_at
+            if holder is caller or may_be_retry:
+                return
+        remedy = "Release only after a successful acquire, or call release() on the guard"
+        raise RuntimeError(f"{self}: release() by a caller whose last acquire failed would free another holder's lock. {remedy}")
 
     def _take_acquired(self, caller: object, are_alike: bool = True) -> GuardT:
         """
@@ -478,8 +485,8 @@ class LockBase(Generic[GuardT]):
 #: The guards of the blocks that have not ended, and the threads that entered them.
 _open_blocks: weakref.WeakKeyDictionary[GuardBase, threading.Thread] = weakref.WeakKeyDictionary()
 
-#: The threads and tasks whose last `acquire` failed, and the lock object of that call.
-_failed: weakref.WeakKeyDictionary[object, weakref.ref[LockBase[Any]]] = weakref.WeakKeyDictionary()
+#: For each thread or task, the lock objects on which its last `acquire` failed, and when.
+_failed: weakref.WeakKeyDictionary[object, weakref.WeakKeyDictionary[LockBase[Any], float]] = weakref.WeakKeyDictionary()
 
 #: Clients to close when Python ends.
 clients: weakref.WeakSet[ClientBase[Any]] = weakref.WeakSet()

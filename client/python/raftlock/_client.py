@@ -315,9 +315,9 @@ class Lock(LockBase["Guard"]):
         return guard
 
     def release(self) -> None:
-        """Release the lock. Raise `LockLost` if it was already lost."""
+        """Release the lock. Raise `LockLost` if it was already lost, or `RuntimeError` if this thread's last `acquire` failed."""
         caller = _this_thread()
-        warn(self._mistaken_release(caller))
+        self._check_may_release(caller)
         self._take_acquired(caller)._end()
 
     def _caller(self) -> object:

@@ -81,7 +81,7 @@ class Acquisitions(dict[GuardT, object]):
         newest: dict[object, GuardT] = {}
         holding: set[object] = set()
         for guard, caller in self.copy().items():
-            key = None if _has_exited(caller) else caller
+            key = None if has_exited(caller) else caller
             if guard._swept_cause is None:
                 holding.add(key)
             elif key is None or key not in holding:
@@ -107,13 +107,13 @@ class Acquisitions(dict[GuardT, object]):
 
     def release_pruned(self, caller: object) -> None:
         """Raises `LockLost` if the caller has not released all of its pruned guards yet."""
-        losses = self._pruned.get(caller) if self._pruned and not _has_exited(caller) else None
+        losses = self._pruned.get(caller) if self._pruned and not has_exited(caller) else None
         if losses is not None and losses.count > 0:
             losses.count -= 1
             raise LockLost(f"lock lost ({losses.cause})", cause=losses.cause)
 
 
-def _has_exited(caller: object) -> bool:
+def has_exited(caller: object) -> bool:
     """Also true for anything but a thread or a task."""
     done = getattr(caller, "done", None)
     return done is None or bool(done())

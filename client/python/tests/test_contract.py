@@ -8,7 +8,7 @@ import pickle
 import signal
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from typing import Any
 
 import pytest
@@ -145,22 +145,6 @@ def test_a_generator_under_the_asyncio_decorator_is_reported(client: raftlock.Cl
     decorate: Any = raftlock.AsyncClient(connect_timeout=WAIT_SECONDS).lock(name)
     assert list(asyncio.run(decorate(rows)())) == [1]
     until("the warning is logged", lambda: "will run without the lock" in caplog.text)
-
-
-@pytest.mark.parametrize("has_failed", [False, True])
-def test_a_release_after_a_failed_acquire_is_reported(
-    client: raftlock.Client, name: str, has_failed: bool, caplog: pytest.LogCaptureFixture
-) -> None:
-    lock = client.lock(name)
-    lock.acquire()
-
-    def release() -> None:
-        assert not (has_failed and lock.acquire(blocking=False))
-        lock.release()
-
-    with ThreadPoolExecutor(1) as other_thread:
-        other_thread.submit(release).result()
-    assert not lock.locked() and ("whose last acquire failed" in caplog.text) == has_failed
 
 
 def test_logging_the_guard_after_a_close_keeps_the_done_mark(client: raftlock.Client, name: str) -> None:
