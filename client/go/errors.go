@@ -17,9 +17,9 @@ var (
 	ErrLost = errors.New("raftlock: lock lost")
 	// ErrReleased means that the lock has already been released.
 	ErrReleased = errors.New("raftlock: lock released")
-	// ErrMayRunAgain means that the work succeeded, but the done mark of [Client.Once],
-	// [Client.Every] or [Lock.Finish] was not confirmed, or was withheld because [Lock.Check] had
-	// told the work to stop.
+	// ErrMayRunAgain means that the work returned nil, but the done mark of [Client.Once],
+	// [Client.Every] or [Lock.Finish] was not confirmed, or was withheld because the work had been
+	// told to stop.
 	ErrMayRunAgain = errors.New("raftlock: work completed but may run again")
 	// ErrUnavailable means that no server could serve the request in time.
 	ErrUnavailable = errors.New("raftlock: cluster unavailable")

@@ -13,7 +13,8 @@ import (
 type Lock struct {
 	client     *Client
 	names      []string
-	ctx        context.Context // returned by Context
+	ctx        context.Context
+	holderCtx  holderContext // wraps ctx; returned by Context
 	tell       context.CancelCauseFunc
 	isAsync    bool // see AsyncRelease
 	isMarkable bool
@@ -21,7 +22,6 @@ type Lock struct {
 	maxHold    time.Duration // endless if there is no limit
 	revoked    chan struct{}
 	sequence   atomic.Uint64 // the sequence number of the last Annotate
-	hasWarned  atomic.Bool   // Check has told the holder to stop
 	releasing  sync.WaitGroup
 	released   error // the result of the release
 
@@ -102,6 +102,7 @@ func (c *Client) hold(ctx, parent context.Context, t terms, atClose func(*Lock))
 		maxHold:       min(cmp.Or(t.maxHold, endless), endless),
 	}
 	l.ctx, l.tell = context.WithCancelCause(parent)
+	l.holderCtx.Context = l.ctx
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.timer = time.AfterFunc(l.untilCheck(l.acquiredAt), l.onTimer)
@@ -138,18 +139,12 @@ func (l *Lock) TokenOf(name string) uint64 {
 // Context returns a context that is canceled when the lock is lost or released, or the client is
 // closed. [context.Cause] reports which; after a loss, it is a [*LostError]. If renewals fail, the
 // context is canceled before another client can acquire the lock.
-func (l *Lock) Context() context.Context { return l.ctx }
+func (l *Lock) Context() context.Context { return &l.holderCtx }
 
 // Check returns nil if it is safe to continue working, and otherwise the reason why [Lock.Context]
 // was canceled. Check makes no network call. It compares the lease with the clock, so it is
 // accurate even right after a process pause.
-func (l *Lock) Check() error {
-	err := cmp.Or(l.lost(), whyEnded(l.ctx))
-	if err != nil {
-		l.hasWarned.Store(true)
-	}
-	return err
-}
+func (l *Lock) Check() error { return cmp.Or(l.lost(), whyEnded(l.Context())) }
 
 // Remaining returns how long the lock is safe to use without another renewal, up to its [MaxHold]
 // limit. It returns 0 once the lock is lost or released. Remaining makes no network call.

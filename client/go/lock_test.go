@@ -95,9 +95,9 @@ func TestCloseLeavesTheLockToRunningWork(t *testing.T) {
 	t.Parallel()
 	f := serve(t, nil)
 	client := connect(t, f)
-	_, err := client.Once(t.Context(), "a", time.Minute, func(ctx context.Context, _ *Lock) error {
+	_, err := client.Once(t.Context(), "a", time.Minute, func(_ context.Context, lock *Lock) error {
 		go client.Close()
-		next(t, ctx.Done())
+		next(t, lock.ctx.Done()) // unlike the work's context, this does not count as seeing the stop
 		next(t, f.seen["Renew"])
 		want(t, len(f.seen["Unlock"]), 0)
 		return nil

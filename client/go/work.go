@@ -36,9 +36,10 @@ func (c *Client) Do(ctx context.Context, name string, work Work, options ...Opti
 // fails, Once returns the same error as [Client.Do] would. [ErrLimit] with ran false can mean that
 // the cluster has no room for another done mark.
 //
-// If [Lock.Check] has returned an error, for example because ctx is done or the client is closed,
-// work may have stopped early. Once then sets no done mark and returns [ErrMayRunAgain], unless
-// work has called [Lock.Finish].
+// If work returns nil after its context was canceled, it may have stopped early. Once then sets no
+// done mark and returns [ErrMayRunAgain], unless work cannot have seen the cancellation, because it
+// has never called Done and got no error from Err or [Lock.Check]. Work that runs to its end despite
+// a cancellation can call [Lock.Finish] as its last step, with [context.WithoutCancel].
 func (c *Client) Once(
 	ctx context.Context, name string, keep time.Duration, work Work, options ...Option,
 ) (ran bool, err error) {
@@ -98,16 +99,22 @@ func (c *Client) runUnlessDone(
 	}
 	return true, lock.run(work, func() error {
 		if lock.mayHaveStoppedEarly() {
-			return fmt.Errorf("%w: it was told to stop: %w", ErrMayRunAgain, lock.Check())
+			return fmt.Errorf(
+				"%w: it was told to stop (%w); if it runs to its end anyway, call Finish as its last step",
+				ErrMayRunAgain,
+				whyEnded(lock.ctx),
+			)
 		}
 		return lock.Finish(context.Background(), keep())
 	})
 }
 
+// mayHaveStoppedEarly reports whether the lock is still held by work that may have seen its context
+// canceled.
 func (l *Lock) mayHaveStoppedEarly() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.hasWarned.Load() && !l.isFinished
+	return l.isHeld() && l.ctx.Err() != nil && l.holderCtx.isObserved.Load()
 }
 
 // Lead performs leader election: it runs work on one host at a time. If the lock is lost, Lead
@@ -127,7 +134,7 @@ func (c *Client) Lead(ctx context.Context, name string, work Work, options ...Op
 		}
 		func() {
 			defer lock.Release()
-			err = work(lock.ctx, lock)
+			err = work(lock.Context(), lock)
 		}()
 		if lock.lost() == nil {
 			return err
@@ -146,7 +153,7 @@ func (l *Lock) run(work Work, finish func() error) (err error) {
 			err = errors.Join(loss, err)
 		}
 	}()
-	if err = work(l.ctx, l); err == nil && finish != nil {
+	if err = work(l.Context(), l); err == nil && finish != nil {
 		return finish()
 	} else if err != nil && l.ctx.Err() != nil {
 		l.keepForDelay()

@@ -27,44 +27,6 @@ func TestEverySendsTheElapsedTimeWithEachAttemptAndKeepsTheRestOfTheGap(t *testi
 	want(t, keep > 780_000 && keep <= 840_000-2*step.Milliseconds(), true)
 }
 
-func TestAJobThatSawTheStopIsDoneOnlyIfItSaysSo(t *testing.T) {
-	t.Parallel()
-	check := func(_ context.Context, lock *Lock) error { lock.Check(); return nil }
-	finish := func(ctx context.Context, lock *Lock) error {
-		lock.Check()
-		return lock.Finish(context.WithoutCancel(ctx), time.Second)
-	}
-	for name, test := range map[string]struct {
-		closes bool // otherwise the caller's context is canceled
-		rest   Work
-		err    error
-		keepMs int64
-	}{
-		"checks after Close":  {true, check, ErrMayRunAgain, 0},
-		"checks after cancel": {false, check, ErrMayRunAgain, 0},
-		"ignores the stop":    {true, noWork, nil, 5000},
-		"finishes anyway":     {true, finish, nil, 1000},
-	} {
-		t.Run(name, func(t *testing.T) {
-			f := serve(t, nil)
-			client := connect(t, f)
-			ctx, cancel := context.WithCancel(t.Context())
-			defer cancel()
-			_, err := client.Once(ctx, "a", 5*time.Second, func(ctx context.Context, lock *Lock) error {
-				if test.closes {
-					go client.Close()
-				} else {
-					cancel()
-				}
-				<-ctx.Done()
-				return test.rest(ctx, lock)
-			})
-			wantError(t, err, test.err)
-			want(t, next(t, f.seen["Unlock"]).KeepMs, test.keepMs)
-		})
-	}
-}
-
 func TestLongRunsKeepATwelfthOfThePeriodOrASecond(t *testing.T) {
 	t.Parallel()
 	for period, keep := range map[time.Duration]time.Duration{time.Hour: 5 * time.Minute, 2 * time.Second: time.Second} {

@@ -39,6 +39,7 @@ type task struct {
 	options      []raftlock.Option
 	keep, period time.Duration
 	isStubborn   bool
+	isQuiet      bool
 }
 
 func main() {
@@ -117,6 +118,8 @@ func (t *task) parse(verb string, words []string) error {
 			t.options = append(t.options, raftlock.MaxHold(span))
 		case "stubborn":
 			t.isStubborn = true
+		case "quiet":
+			t.isQuiet = true
 		case "keep":
 			t.keep = span
 		case "period":
@@ -240,6 +243,9 @@ func (t *task) job(ctx context.Context, lock *raftlock.Lock) error {
 	}
 	select {
 	case <-ctx.Done():
+		if t.isQuiet {
+			return nil
+		}
 		return context.Cause(ctx)
 	case <-t.working.Done():
 	case <-endOfInput:
