@@ -50,7 +50,8 @@ export interface ClientOptions {
   onEvent?: (event: LockEvent) => unknown;
   /**
    * Gets losses as warnings, failovers as info, and other events as debug. It runs on the event
-   * loop, so it must not block. Default: stderr if `NODE_DEBUG=raftlock` is set.
+   * loop, so it must not block. Default: stderr if `NODE_DEBUG=raftlock` is set. Otherwise a loss
+   * is a `RaftLockWarning` process warning.
    */
   logger?: Logger;
 }
@@ -239,21 +240,20 @@ export interface Lock {
    */
   finish(keep: number): Promise<void>;
   /**
-   * Releases the lock. Takes up to 5 seconds, or resolves immediately if the lease was lost or with
-   * `backgroundRelease`. Never rejects, and is safe to call again. `releaseOrThrow` reports a loss.
+   * Releases the lock, and rejects with `LockLost` if it was lost first. Takes up to 5 seconds, or
+   * settles immediately if the lease was lost or with `backgroundRelease`. Safe to call again, and
+   * causes no unhandled rejection if you ignore the promise.
    */
   release(): Promise<void>;
-  /**
-   * Like `release`, but always waits for the cluster, and rejects with `LockLost` if the lock was
-   * lost first. Safe to call again.
-   */
-  releaseOrThrow(): Promise<void>;
   /**
    * The names, and the fencing token as a string. Holders, summaries and events serialize their
    * tokens in the same way.
    */
   toJSON(): { names: readonly string[]; token: string };
-  /** Calls `release`. Enables `await using`. */
+  /**
+   * Enables `await using`. Like `release`, but does not reject if another method of this lock has
+   * already thrown the loss.
+   */
   [Symbol.asyncDispose](): Promise<void>;
 }
 

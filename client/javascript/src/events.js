@@ -32,6 +32,15 @@ class Reporter {
   }
 
   /**
+   * Like `emit`, but a loss must not go unnoticed for lack of a logger.
+   * @param {LockEvent} event
+   */
+  emitLoss(event) {
+    if (!this.#logger) this.warn(describe(event)[1]);
+    this.emit(() => event);
+  }
+
+  /**
    * Reports a problem that would otherwise go unnoticed, so it is a process warning if the
    * application has set no logger.
    * @param {string} message

@@ -27,6 +27,8 @@ const TIMER_MAX = 2 ** 31 - 1;
 class Hold {
   /** @type {LockLost | undefined} Set if the lock was lost before it was released. */
   loss;
+  /** Whether a method of the lock has thrown the loss at the holder. */
+  hasThrownLoss = false;
   /** @type {import("../types.js").Revocation | undefined} */
   revocation;
   #owner;
@@ -95,7 +97,18 @@ class Hold {
 
   /** Throws the signal's reason if the holder must stop. */
   throwIfTold() {
-    if (this.#told) this.signal.throwIfAborted();
+    if (!this.#told) return;
+    if (this.loss && this.loss === this.#told.reason) this.throwLoss(this.loss);
+    this.signal.throwIfAborted();
+  }
+
+  /**
+   * @param {LockLost} loss
+   * @returns {never}
+   */
+  throwLoss(loss) {
+    this.hasThrownLoss = true;
+    throw loss;
   }
 
   /**
@@ -105,7 +118,7 @@ class Hold {
    */
   async finishJob(keep) {
     if (!this.#told || !this.check() || this.loss) return this.finish(keep);
-    await this.releaseAndConfirm();
+    await this.#releaseAndConfirm();
     const message = `the client was closed and the work for ${this.terms.names[0]} was told to stop, so it may run again; if it runs to its end anyway, close the client after it, or call lock.finish as its last step`;
     throw new MayRunAgain(message, { cause: this.#told.reason, reason: "not_holder" });
   }
@@ -191,7 +204,7 @@ class Hold {
   }
 
   /** Like `release`, but always waits for the servers. */
-  async releaseAndConfirm() {
+  async #releaseAndConfirm() {
     return (await this.release()) ?? this.#unlocked;
   }
 
@@ -233,12 +246,11 @@ class Hold {
     } else {
       failure = this.loss ?? notHolder("the lock was released early");
     }
-    const { reason = "not_holder" } = (await this.releaseAndConfirm()) ?? {};
+    const { reason = "not_holder" } = (await this.#releaseAndConfirm()) ?? {};
     if (!failure) return;
-    throw new MayRunAgain(
-      `the work for ${claim.name} completed but may run again: ${failure.message}`,
-      { cause: failure, reason },
-    );
+
+    const message = `the work for ${claim.name} completed but may run again: ${failure.message}`;
+    this.throwLoss(new MayRunAgain(message, { cause: failure, reason }));
   }
 
   /**
@@ -273,9 +285,9 @@ class Hold {
   }
 
   #demandHeld() {
-    if (!this.check() || this.loss) {
-      throw this.loss ?? notHolder(`lock ${this.terms.names.join(", ")} was already released`);
-    }
+    const isHeld = this.check();
+    if (this.loss) this.throwLoss(this.loss);
+    if (!isHeld) throw notHolder(`lock ${this.terms.names.join(", ")} was already released`);
   }
 
   get #limit() {
@@ -315,16 +327,13 @@ class Hold {
    * @param {LockLost | undefined} loss
    */
   #report(time, loss) {
-    this.#owner.reporter.emit(() => {
-      const held = {
-        names: this.lock.names,
-        token: this.lock.token,
-        holdTime: Math.floor(time - this.#began),
-      };
-      return loss
-        ? { type: "lost", ...held, reason: loss.reason, message: loss.message }
-        : { type: "released", ...held };
-    });
+    const { reporter } = this.#owner;
+    const { names, token } = this.lock;
+    const held = { names, token, holdTime: Math.floor(time - this.#began) };
+
+    if (loss)
+      reporter.emitLoss({ type: "lost", ...held, reason: loss.reason, message: loss.message });
+    else reporter.emit(() => ({ type: "released", ...held }));
   }
 
   #end() {

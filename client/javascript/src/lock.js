@@ -74,17 +74,18 @@ class Lock {
     await this.#hold.finish(retention(keep));
   }
 
-  async release() {
-    await this.#hold.release();
+  release() {
+    const released = this.#hold.release().then((loss) => loss && this.#hold.throwLoss(loss));
+    // A release that nobody awaits must not end the process. An `async` function would return
+    // another promise, which is not marked as handled.
+    released.catch(() => {});
+    return released;
   }
 
-  async releaseOrThrow() {
-    const loss = await this.#hold.releaseAndConfirm();
-    if (loss) throw loss;
-  }
-
-  [Symbol.asyncDispose]() {
-    return this.release();
+  async [Symbol.asyncDispose]() {
+    // Throwing the loss again would wrap it in a `SuppressedError`.
+    if (this.#hold.hasThrownLoss) await this.#hold.release();
+    else await this.release();
   }
 
   toJSON() {

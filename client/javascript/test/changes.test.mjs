@@ -96,7 +96,7 @@ describe("extend", TOGETHER, () => {
   });
 });
 
-describe("annotate, finish and releaseOrThrow", TOGETHER, () => {
+describe("annotate and finish", TOGETHER, () => {
   it("numbers updates, repeats the number in a retry, and reports a loss", async (t) => {
     const answers = [refusal("unavailable"), GRANT, refusal("invalid_argument"), GONE];
     const { client, calls } = await fake(t, { Annotate: (_, count) => answers[count - 1] });
@@ -124,17 +124,6 @@ describe("annotate, finish and releaseOrThrow", TOGETHER, () => {
       lock.check();
     }
   });
-
-  it("reports the loss that release hides", async (t) => {
-    const { client } = await fake(t, {
-      Unlock: ({ resourceId }) => (resourceId === "gone" ? GONE : GRANT),
-    });
-    await (await client.lock("a")).releaseOrThrow();
-    const lock = await client.lock("gone", { backgroundRelease: true });
-    await lock.release();
-    await assert.rejects(lock.releaseOrThrow(), lost("not_holder"));
-    assert.equal(lock.remaining(), 0);
-  });
 });
 
 describe("autoRenew, lockDelay and maxHold", TOGETHER, () => {
@@ -144,7 +133,7 @@ describe("autoRenew, lockDelay and maxHold", TOGETHER, () => {
     assert.ok(lock.remaining() <= ttl);
     assert.match((await aborted(lock.signal)).message, /auto-renewal is off/);
     await assert.rejects(lock.extend(HOUR), lost("expired"));
-    await lock.release();
+    await assert.rejects(lock.release(), lost("expired"));
     assert.deepEqual(
       [calls.Lock[0].ttlMs, calls.Renew.length, calls.Unlock.length],
       [ttl + 60_000, 0, 0],
@@ -173,8 +162,8 @@ describe("autoRenew, lockDelay and maxHold", TOGETHER, () => {
       await aborted(lock.signal);
       return lock;
     };
-    await assert.rejects((await overstay("released")).releaseOrThrow(), lost("max_hold"));
-    await (await overstay("delayed", 1000)).release();
+    await assert.rejects((await overstay("released")).release(), lost("max_hold"));
+    await assert.rejects((await overstay("delayed", 1000)).release(), lost("max_hold"));
     await overstay("closed");
     await overstay("delayed and closed", 1000);
     await assert.rejects(

@@ -95,7 +95,7 @@ const commands = {
     }
   },
   async release(task) {
-    await task.lock?.release();
+    await task.lock?.release().catch(() => {});
     task.say("released");
   },
   extend: (task, [ms]) => task.held.extend(Number(ms)).then(() => task.say("extended")),

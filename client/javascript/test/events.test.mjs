@@ -27,7 +27,7 @@ describe("events", TOGETHER, () => {
     const { client, summary, warnings } = observed(t, [server]);
     await client.once("job", { keep: 5000 }, () => {});
     await client.once("done", { keep: 5000 }, () => {});
-    await (await client.lock("gone")).release();
+    await assert.rejects((await client.lock("gone")).release(), LockLost);
     await assert.rejects(client.using("long", { maxHold: 1 }, aborted), LockLost);
     await client.lock("closed");
     await client.close();

@@ -1,6 +1,8 @@
 // A fake server with scripted responses, and other helpers shared by the tests.
+import { execFile } from "node:child_process";
 import { EventEmitter, once } from "node:events";
 import { createServer } from "node:http2";
+import { promisify } from "node:util";
 import { Client } from "raftlock";
 import { timing } from "../src/timing.js";
 
@@ -220,6 +222,16 @@ export function observed(test, servers, options) {
     warnings,
     summary: () => events.map(({ type, reason }) => reason ?? type),
   };
+}
+
+/**
+ * Runs a module in its own process, with `Client` imported. Rejects unless it exits with 0.
+ * @param {string} script
+ */
+export function runScript(script) {
+  const args = ["--input-type=module", "--eval", `import { Client } from "raftlock"; ${script}`];
+  const cwd = new URL("..", import.meta.url);
+  return promisify(execFile)(process.execPath, args, { cwd, timeout: LONG });
 }
 
 /** A response that is held back until the test calls `give`. */
