@@ -320,7 +320,9 @@ class AsyncLock(LockBase["AsyncGuard"]):
     async def _acquire(self, wait: Seconds | None) -> AsyncGuard:
         caller = asyncio.current_task()
         if wait != 0:
-            self._check_not_held(caller, None)
+            self._check_not_acquired(caller)
+        if wait is None:
+            self._check_not_nested(wait, sys._getframe())
         try:
             guard = await self._request(wait)
         except BaseException:
@@ -336,10 +338,10 @@ class AsyncLock(LockBase["AsyncGuard"]):
         """
         # Not in the coroutine, which does not see who has called this.
         frame = sys._getframe(1)
-        self._check_not_held(None, frame)
         return self._enter(frame, self._next_exit(frame))
 
     async def _enter(self, frame: FrameType, block_exit: BlockExit | None) -> AsyncGuard:
+        self._check_not_nested(self._wait, sys._getframe())
         guard = await self._request(self._wait, is_block=True)
         guard._loss = _Loss(guard)
         self._begin_block(frame, block_exit, guard)

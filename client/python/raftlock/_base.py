@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from . import _raftlock
 from ._child_exit import register_exit_handlers
 from ._events import Reader, check_hook, start_client
+from ._nesting import Block, BlockIndex
 from ._releases import Releases
 from ._types import ClientClosed, InvalidArgument, LockEvent, LockLost, RaftLockError, Revocation, Unavailable
 from ._unreleased import Acquisitions, KeptGuard, acquired, has_exited, keep
@@ -102,6 +103,7 @@ class ClientBase(Generic[LockT]):
         self._calls = native
         self._readers: list[Reader] = []
         self._releases = Releases()
+        self._blocks = BlockIndex()
         clients.add(self)
 
     @property
@@ -215,8 +217,7 @@ class GuardBase(KeptGuard):
         self._client = client
         self._native = native
         self._background_release = background_release
-        # The thread or task that has called `__enter__` itself.
-        self._entered_by: object = None
+        self._block: Block | None = None
         self._acquired_at = 0.0
         self._is_marked = False
         # Whether the client was closed during this guard's block.
@@ -272,6 +273,7 @@ class GuardBase(KeptGuard):
 
     def _end_block(self) -> None:
         _open_blocks.pop(self, None)
+        self._client._blocks.remove(self)
         self._native.end_block()
 
     def _complete(self) -> None:
@@ -357,8 +359,7 @@ class LockBase(Generic[GuardT]):
         self._wait = wait
         self._options = options
         self._background_release = background_release
-        # The guards of blocks, with the frames that have entered them.
-        self._blocks: dict[GuardT, object] = {}
+        self._is_exclusive = not options["shared"] and options["permits"] is None
         # The guards of `acquire` with the threads or tasks that have called it, and those of who calls `__enter__` himself, with his frame.
         self._acquired: Acquisitions[GuardT] = Acquisitions()
 
@@ -376,18 +377,23 @@ class LockBase(Generic[GuardT]):
         lock._options = {**self._options, **options}
         return lock
 
-    def _check_not_held(self, caller: object, frame: FrameType | None) -> None:
-        """Who holds an exclusive lock and waits for it waits for himself. He is `caller`, or in a block that `frame` is in."""
-        if not (self._blocks or self._acquired) or self._options["shared"] or self._options["permits"] is not None:
-            return
-        holders = {**self._blocks, **self._acquired}
-        callers = [caller]
-        while frame is not None:
-            callers.append(frame)
-            frame = frame.f_back
-        # Only the caller's own guards are checked. Checking a guard counts as its work having noticed that the client is closed.
-        if any(holder in callers and guard.held for guard, holder in holders.items()):
-            raise RuntimeError(f"{self} is already held by the caller, and locks are not reentrant")
+    def _check_not_nested(self, wait: Seconds | None, frame: FrameType) -> None:
+        """Rejects a wait for a block that `frame` is in. With another lock object, a wait that has a timeout may be a deliberate probe."""
+        for guard, block in self._client._blocks.enclosing(self._names, self._caller(), frame):
+            conflicts = self._is_exclusive or block.lock._is_exclusive
+            is_same_object = block.lock._acquired is self._acquired
+            # `held` comes last, because it counts as the work having noticed that the client is closed.
+            if conflicts and (wait is None or is_same_object) and guard.held:
+                raise self._not_reentrant()
+
+    def _check_not_acquired(self, caller: object) -> None:
+        """Only checks this lock object, because the caller may have handed another object's guard to a different thread or task."""
+        if self._is_exclusive and any(holder is caller and guard.held for guard, holder in self._acquired.copy().items()):
+            raise self._not_reentrant()
+
+    def _not_reentrant(self) -> RuntimeError:
+        remedy = "Acquire it once, and pass the guard to the code that needs it"
+        return RuntimeError(f"{self} is already held by the caller, and locks are not reentrant. {remedy}")
 
     def _next_exit(self, frame: FrameType) -> BlockExit | None:
         """What will leave the block that `frame` enters now. `None` if somebody calls `__enter__` himself: he has not looked it up yet."""
@@ -399,18 +405,16 @@ class LockBase(Generic[GuardT]):
 
     def _begin_block(self, frame: FrameType, block_exit: BlockExit | None, guard: GuardT) -> None:
         _open_blocks[guard] = threading.current_thread()
+        self._client._blocks.add(guard, Block(self, self._caller(), frame))
         if block_exit is None:
-            guard._entered_by = self._caller()
             self._acquired[guard] = frame
         else:
-            self._blocks[guard] = frame
             block_exit.guard = guard
 
     def _end_block(self, block_exit: BlockExit) -> GuardT:
         if block_exit.guard is None:
             return self._take_acquired(block_exit.frame, are_alike=False)
         guard: GuardT = block_exit.guard
-        self._blocks.pop(guard, None)
         return guard
 
     def _caller(self) -> object:
@@ -455,7 +459,7 @@ class LockBase(Generic[GuardT]):
             self._acquired.release_pruned(caller)
         if not guards and not are_alike:
             # A class around the lock enters and leaves in two functions, but mostly in one thread or task.
-            entered_here = [guard for guard in noted if guard._entered_by is self._caller()]
+            entered_here = [guard for guard in noted if guard._block is not None and guard._block.caller is self._caller()]
             guards = entered_here if len(entered_here) == 1 else []
         guards = guards or list(noted)
         if not guards:

@@ -273,7 +273,7 @@ class Lock(LockBase["Guard"]):
         """Acquire the lock, or raise `NotAcquired` if it is not granted within its `wait`."""
         frame = sys._getframe(1)
         block_exit = self._next_exit(frame)
-        self._check_not_held(None, frame)
+        self._check_not_nested(self._wait, frame)
         guard = self._request(self._wait, is_block=True)
         self._begin_block(frame, block_exit, guard)
         return guard
@@ -303,7 +303,8 @@ class Lock(LockBase["Guard"]):
         caller = _this_thread()
         wait = (self._wait if timeout is None else timeout) if blocking else 0
         if wait != 0:
-            self._check_not_held(caller, sys._getframe(1))
+            self._check_not_acquired(caller)
+            self._check_not_nested(wait, sys._getframe(1))
         try:
             guard = self._request(wait)
         except BaseException as error:

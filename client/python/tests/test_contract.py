@@ -86,7 +86,7 @@ began = threading.Event()
 def work():
     with client.lock(f'{name}/daemon'):
         began.set()
-        client.lock(f'{name}/daemon').acquire()
+        threading.Event().wait()
 threading.Thread(target=work, daemon=True).start()
 began.wait()
 client.lock(f'{name}/plain').acquire()
