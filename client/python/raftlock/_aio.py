@@ -15,8 +15,9 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, Self, TypeV
 from . import _raftlock
 from ._base import ClientBase, GuardBase, LockBase, ends_block, rest_of_wait
 from ._client import end_block
+from ._deferred import check_started, is_asyncio_future, is_thread_future, raise_if_failed
 from ._types import AlreadyDone, LockInfo, LockLost, LockSummary, NotAcquired, RaftLockError, Revocation, as_loss, may_run_again
-from ._warnings import deferred_work, lost_term, skipped_run, uncanceled_block, warn
+from ._warnings import lost_term, skipped_run, uncanceled_block, warn
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Mapping
@@ -154,10 +155,16 @@ def _log_in_background(text: str) -> asyncio.Future[None] | None:
     return logged
 
 
-async def _finished(name: str, output: object) -> Any:
-    """Also takes functions that are no coroutines."""
-    output = await output if hasattr(output, "__await__") else output
-    await _warn(deferred_work(name, output))
+async def _wait_for_work(output: Any) -> Any:
+    """Returns a function's result once the work behind it has ended. The function need not be a coroutine function."""
+    if hasattr(output, "__await__"):
+        output = await output
+    check_started(output)
+
+    is_pending = (is_asyncio_future(output) or is_thread_future(output)) and not output.done()
+    if is_pending:
+        # The caller gets the future, and with it any error. Canceling this task cancels the future.
+        await asyncio.gather(asyncio.wrap_future(output), return_exceptions=True)
     return output
 
 
@@ -202,7 +209,7 @@ class AsyncClient(ClientBase["AsyncLock"]):
         guard = None
         try:
             async with lock._with_options(marks_done=True) as guard:
-                await _finished(name, work(guard))
+                raise_if_failed(await _wait_for_work(work(guard)))
                 await guard._finish_job(keep)
         except AlreadyDone as done:
             # It may also be a lock that `work` asked for.
@@ -239,7 +246,7 @@ class AsyncClient(ClientBase["AsyncLock"]):
         guard = None
         try:
             async with lock._with_options(schedule=schedule) as guard:
-                await _finished(name, work(guard))
+                raise_if_failed(await _wait_for_work(work(guard)))
                 keep = _raftlock.keep_of_run(schedule, time.monotonic() - started)
                 await guard._finish_job(keep)
         except AlreadyDone as done:
@@ -391,12 +398,12 @@ class AsyncLock(LockBase["AsyncGuard"]):
         return any([(await result(self._client._native.get(name))).holder for name in self._names])
 
     def __call__(self, function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
-        """Decorate a coroutine function so that it runs with the lock held."""
+        """Decorate a coroutine function so that it runs with the lock held. If it returns a task or future, the call waits for that too."""
 
         @functools.wraps(function)
         async def locked(*args: P.args, **kwargs: P.kwargs) -> T:
             async with self:
-                output: T = await _finished(self._names[0], function(*args, **kwargs))
+                output: T = await _wait_for_work(function(*args, **kwargs))
                 return output
 
         return locked
@@ -416,7 +423,7 @@ class AsyncLock(LockBase["AsyncGuard"]):
             earlier_cancellations = task.cancelling()
             try:
                 async with candidate as guard:
-                    output: T = await _finished(guard.name, work(guard))
+                    output: T = await _wait_for_work(work(guard))
                     guard._complete_term()
                     await guard._end_quietly()
                 return output

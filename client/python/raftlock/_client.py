@@ -15,20 +15,25 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar
 from . import _raftlock
 from ._base import ClientBase, GuardBase, LockBase, clients, ends_block, rest_of_wait
 from ._child_exit import exit_handlers
+from ._deferred import check_started, is_asyncio_future, is_thread_future, raise_if_failed
 from ._doorbell import current_pool
 from ._events import wait_for_readers
 from ._types import AlreadyDone, ClientClosed, LockInfo, LockLost, LockSummary, NotAcquired, RaftLockError, as_loss, may_run_again
 from ._unreleased import acquired
-from ._warnings import deferred_work, lost_term, skipped_run, warn
+from ._warnings import lost_term, skipped_run, warn
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
+    from concurrent.futures import Future
 
     from ._base import Seconds
     from ._releases import Release, Releases
 
 T = TypeVar("T")
 P = ParamSpec("P")
+
+#: How often a thread that waits for a future checks its lock, in seconds.
+LOSS_CHECK_INTERVAL = 0.02
 
 _local = threading.local()
 
@@ -58,13 +63,25 @@ def _this_thread() -> object:
     return caller
 
 
-def _check_ended(name: str, output: T) -> T:
-    """Refuses coroutines and generators: they have not run yet, and would do so without the lock."""
-    if hasattr(output, "send") and hasattr(output, "close"):
-        output.close()
-        raise TypeError(f"{output} would run without the lock. Use AsyncClient for coroutines, or a `with` block inside a generator")
-    warn(deferred_work(name, output))
+def _wait_for_work(guard: Guard, output: T) -> T:
+    """Returns a function's result once the work behind it has ended."""
+    check_started(output)
+    if is_asyncio_future(output) and not output.done():
+        raise TypeError(f"{output!r} would run without the lock. Use AsyncClient for asyncio tasks")
+    if is_thread_future(output):
+        _wait_for_future(guard, output)
     return output
+
+
+def _wait_for_future(guard: Guard, future: Future[object]) -> None:
+    is_done = threading.Event()
+    future.add_done_callback(lambda _: is_done.set())
+    while not is_done.wait(LOSS_CHECK_INTERVAL):
+        if guard.state == "lost":
+            # Only a future that has not started can be canceled.
+            future.cancel()
+            guard._native.abandon_if_overdue()
+            guard.check()
 
 
 def result(call: _raftlock.Call[T], until: float = math.inf) -> T:
@@ -140,7 +157,7 @@ class Client(ClientBase["Lock"]):
         `keep` (1 s to 366 days). Use a lock name that identifies the run, such as `report:2026-12-17`. Return whether `work` ran here.
 
         If another client is running the work, wait for it, and raise `NotAcquired` after `wait`. If `work` raises or the process dies,
-        the next client to acquire the lock runs the work again.
+        the next client to acquire the lock runs the work again. If `work` returns a future, the job ends with that future.
 
         A normal return means that the cluster has recorded the done mark. During an outage, this retries until the lease expires.
         `MayRunAgain` means that `work` returned but was not marked done. Any other `LimitReached` means that `work` did not start.
@@ -152,7 +169,7 @@ class Client(ClientBase["Lock"]):
         guard = None
         try:
             with lock._with_options(marks_done=True) as guard:
-                _check_ended(name, work(guard))
+                raise_if_failed(_wait_for_work(guard, work(guard)))
                 guard._finish_job(keep)
         except AlreadyDone as done:
             # It may also be a lock that `work` asked for.
@@ -189,7 +206,7 @@ class Client(ClientBase["Lock"]):
         guard = None
         try:
             with lock._with_options(schedule=schedule) as guard:
-                _check_ended(name, work(guard))
+                raise_if_failed(_wait_for_work(guard, work(guard)))
                 keep = _raftlock.keep_of_run(schedule, time.monotonic() - started)
                 guard._finish_job(keep)
         except AlreadyDone as done:
@@ -332,12 +349,12 @@ class Lock(LockBase["Guard"]):
         return any(result(self._client._native.get(name)).holder for name in self._names)
 
     def __call__(self, function: Callable[P, T]) -> Callable[P, T]:
-        """Decorate a function so that it runs with the lock held."""
+        """Decorate a function so that it runs with the lock held. If it returns a future, the call waits for that future."""
 
         @functools.wraps(function)
         def locked(*args: P.args, **kwargs: P.kwargs) -> T:
-            with self:
-                return _check_ended(self._names[0], function(*args, **kwargs))
+            with self as guard:
+                return _wait_for_work(guard, function(*args, **kwargs))
 
         return locked
 
@@ -356,7 +373,7 @@ class Lock(LockBase["Guard"]):
             guard = None
             try:
                 with candidate as guard:
-                    output = _check_ended(guard.name, work(guard))
+                    output = _wait_for_work(guard, work(guard))
                     guard._complete_term()
                     guard._end_quietly()
                 return output

@@ -2,17 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
-import sys
-from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from ._base import Seconds
     from ._types import AlreadyDone, LockLost
-
-#: The results of a function whose body has not run yet. The last is the base class of what `@contextmanager` functions return.
-_DEFERRED = (GeneratorType, AsyncGeneratorType, CoroutineType, contextlib._GeneratorContextManagerBase)
 
 
 def warn(text: str | None) -> None:
@@ -43,11 +37,3 @@ def uncanceled_block(name: str) -> str:
         f"{name}: the lock is lost, but its block cannot be canceled, because the task that entered the block has ended. "
         "Enter the block in the task that does the work, or call guard.check() before each step"
     )
-
-
-def deferred_work(name: str, output: object) -> str | None:
-    """Describes a result that continues its work after the lock is released."""
-    futures = tuple(module.Future for module in map(sys.modules.get, ("asyncio.futures", "concurrent.futures")) if module)
-    if not isinstance(output, _DEFERRED) and not (isinstance(output, futures) and not output.done()):
-        return None
-    return f"{name}: the function returned {output!r}, which will run without the lock. Acquire the lock inside that work, or wait for it"

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import pickle
 import signal
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator
-from concurrent.futures import Future
-from typing import Any
+from collections.abc import Callable
 
 import pytest
 import raftlock
@@ -119,32 +116,6 @@ def test_a_job_that_ran_is_told_apart_from_one_that_never_started(rig: Rig, with
             once(lambda _: pytest.fail("it started"))
     assert isinstance(pickle.loads(pickle.dumps(ran.value)), raftlock.MayRunAgain)
     assert not isinstance(rejected.value, raftlock.MayRunAgain)
-
-
-def rows() -> Iterator[int]:
-    yield 1
-
-
-async def streamed_rows() -> AsyncIterator[int]:
-    yield 1
-
-
-@pytest.mark.parametrize(
-    "deferred", [streamed_rows, contextlib.contextmanager(rows), contextlib.asynccontextmanager(streamed_rows), Future]
-)
-def test_work_that_would_run_without_its_lock_is_reported(
-    client: raftlock.Client, name: str, deferred: Callable[[], Any], caplog: pytest.LogCaptureFixture
-) -> None:
-    client.lock(name)(lambda: [1])()
-    assert not caplog.text
-    client.lock(name)(deferred)()
-    assert "will run without the lock" in caplog.text
-
-
-def test_a_generator_under_the_asyncio_decorator_is_reported(client: raftlock.Client, name: str, caplog: pytest.LogCaptureFixture) -> None:
-    decorate: Any = raftlock.AsyncClient(connect_timeout=WAIT_SECONDS).lock(name)
-    assert list(asyncio.run(decorate(rows)())) == [1]
-    until("the warning is logged", lambda: "will run without the lock" in caplog.text)
 
 
 def test_logging_the_guard_after_a_close_keeps_the_done_mark(client: raftlock.Client, name: str) -> None:
