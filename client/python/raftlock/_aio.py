@@ -14,8 +14,10 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, Self, TypeV
 
 from . import _raftlock
 from ._base import ClientBase, GuardBase, LockBase, ends_block, rest_of_wait
+from ._child_task import current_task, run_in_child_task
 from ._client import end_block
 from ._deferred import check_started, is_asyncio_future, is_thread_future, raise_if_failed
+from ._nesting import Block
 from ._types import AlreadyDone, LockInfo, LockLost, LockSummary, NotAcquired, RaftLockError, Revocation, as_loss, may_run_again
 from ._warnings import lost_term, skipped_run, uncanceled_block, warn
 
@@ -197,7 +199,7 @@ class AsyncClient(ClientBase["AsyncLock"]):
         `keep` (1 s to 366 days). Use a lock name that identifies the run, such as `report:2026-12-17`. Return whether `work` ran here.
 
         If another client is running the work, wait for it, and raise `NotAcquired` after `wait`. If `work` raises or the process dies,
-        the next client to acquire the lock runs the work again. If the lock is lost, `work` is canceled.
+        the next client to acquire the lock runs the work again. `work` runs in its own task, which is canceled if the lock is lost.
 
         A normal return means that the cluster has recorded the done mark. During an outage, this retries until the lease expires.
         `MayRunAgain` means that `work` returned but was not marked done. Any other `LimitReached` means that `work` did not start.
@@ -209,8 +211,7 @@ class AsyncClient(ClientBase["AsyncLock"]):
         guard = None
         try:
             async with lock._with_options(marks_done=True) as guard:
-                raise_if_failed(await _wait_for_work(work(guard)))
-                await guard._finish_job(keep)
+                await lock._run_job(guard, work, lambda: keep)
         except AlreadyDone as done:
             # It may also be a lock that `work` asked for.
             if guard is not None:
@@ -246,9 +247,7 @@ class AsyncClient(ClientBase["AsyncLock"]):
         guard = None
         try:
             async with lock._with_options(schedule=schedule) as guard:
-                raise_if_failed(await _wait_for_work(work(guard)))
-                keep = _raftlock.keep_of_run(schedule, time.monotonic() - started)
-                await guard._finish_job(keep)
+                await lock._run_job(guard, work, lambda: _raftlock.keep_of_run(schedule, time.monotonic() - started))
         except AlreadyDone as done:
             # It may also be a lock that `work` asked for.
             if guard is not None:
@@ -411,40 +410,45 @@ class AsyncLock(LockBase["AsyncGuard"]):
     async def lead(self, work: Callable[[AsyncGuard], Awaitable[T]]) -> T:
         """
         Run a leader election: acquire the lock, run `work` as the leader, and return its result. If the lock is lost, `work` is
-        canceled before another client can become leader, and is started again once the lock is reacquired.
+        canceled before another client can become leader, and is started again once the lock is reacquired. `work` runs in its own task.
 
         While a quota, the lock table, the lock's queue or the leader's disk is full, retry about once a second, up to the lock's `wait`.
         """
         candidate = self._with_options(candidate=True)
-        task = asyncio.current_task()
-        assert task is not None, "a coroutine runs in a task"
+        task = current_task()
         while True:
             guard = None
             earlier_cancellations = task.cancelling()
             try:
                 async with candidate as guard:
-                    output: T = await _wait_for_work(work(guard))
-                    guard._complete_term()
-                    await guard._end_quietly()
-                return output
+                    return await run_in_child_task(functools.partial(self._run_term, guard, work))
             except (LockLost, ExceptionGroup) as error:
                 loss = as_loss(error)
                 # It may also be another lock that was lost.
                 if loss is None or (guard is not None and guard.state != "lost"):
                     raise
-                # A `TaskGroup` drops the caller's cancellation if a subtask fails meanwhile. The count alone does not prove
-                # a cancellation: before Python 3.13, a `TaskGroup` also increases it when a subtask fails first.
-                is_canceled = task.cancelling() > earlier_cancellations and _replaces_cancellation(error)
-                if is_canceled and isinstance(error, ExceptionGroup):
+                # An error in the work's cleanup replaces the caller's cancellation.
+                if task.cancelling() > earlier_cancellations:
                     raise
                 await _warn(lost_term(self, loss))
 
+    async def _run_work(self, guard: AsyncGuard, work: Callable[[AsyncGuard], object]) -> Any:
+        """Continues the guard's block in the current task."""
+        self._client._blocks.add(guard, Block(self, current_task(), sys._getframe()))
+        return await _wait_for_work(work(guard))
 
-def _replaces_cancellation(error: BaseException) -> bool:
-    """Whether `error`, or every error in its group, was raised while a task was being canceled, as in a `finally` block."""
-    if isinstance(error, BaseExceptionGroup):
-        return all(_replaces_cancellation(inner) for inner in error.exceptions)
-    return isinstance(error.__context__, asyncio.CancelledError)
+    async def _run_term(self, guard: AsyncGuard, work: Callable[[AsyncGuard], Awaitable[T]]) -> T:
+        output: T = await self._run_work(guard, work)
+        guard._complete_term()
+        await guard._end_quietly()
+        return output
+
+    async def _run_job(self, guard: AsyncGuard, work: Callable[[AsyncGuard], object], keep: Callable[[], Seconds]) -> None:
+        async def run() -> None:
+            raise_if_failed(await self._run_work(guard, work))
+            await guard._finish_job(keep())
+
+        await run_in_child_task(run)
 
 
 class AsyncGuard(GuardBase):
@@ -537,8 +541,7 @@ class _Loss:
     """
 
     def __init__(self, guard: AsyncGuard) -> None:
-        task = asyncio.current_task()
-        assert task is not None, "an `async with` runs in a task"
+        task = current_task()
         self._task = task
         self._cancelling = task.cancelling()
         self._is_lost = self._is_over = False

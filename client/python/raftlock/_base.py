@@ -260,13 +260,7 @@ class GuardBase(KeptGuard):
 
     def check(self) -> None:
         """Raise `LockLost` if the lock is not held. Makes no network request, so it is cheap to call often."""
-        being_handled = sys.exception()
-        try:
-            self._native.check()
-        except LockLost as lost:
-            # Native code sets no context. `lead` needs it to notice a cancellation that this error replaces.
-            lost.__context__ = being_handled
-            raise
+        self._native.check()
 
     def _is_in_block(self) -> bool:
         return self in _open_blocks

@@ -1,0 +1,44 @@
+"""
+Runs the work of `once`, `every` and `lead` in its own task.
+
+The caller's `Task.cancelling` then counts only real cancellations. Before Python 3.13, a failed `TaskGroup` also increases the count of
+its task, and never resets it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, TypeVar
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+T = TypeVar("T")
+
+
+def current_task() -> asyncio.Task[object]:
+    task = asyncio.current_task()
+    assert task is not None, "a coroutine runs in a task"
+    return task
+
+
+async def run_in_child_task(work: Callable[[], Awaitable[T]]) -> T:
+    """Canceling the caller cancels the child, and waits for it."""
+    failure: BaseException | None = None
+
+    async def run() -> T:
+        nonlocal failure
+        try:
+            return await work()
+        except (Exception, KeyboardInterrupt, SystemExit) as error:
+            # The caller raises it. Raised from a task, the last two would stop the event loop before the lock is released.
+            failure = error
+            raise asyncio.CancelledError from None
+
+    try:
+        return await asyncio.create_task(run(), name=current_task().get_name())
+    except asyncio.CancelledError:
+        # The failure also wins over a cancellation that arrives just after it.
+        if failure is None:
+            raise
+    raise failure
