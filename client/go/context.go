@@ -12,6 +12,7 @@ import (
 // holderContext wraps the context of a lock for the application.
 type holderContext struct {
 	context.Context
+	lock *Lock
 	// isObserved means that the holder has taken the Done channel, or has read a cancellation.
 	isObserved atomic.Bool
 }
@@ -30,6 +31,10 @@ func (c *holderContext) Err() error {
 }
 
 func (c *holderContext) Value(key any) any {
+	if key == (lockKey{}) {
+		return c.lock
+	}
+
 	value := c.Context.Value(key)
 	// In Go 1.24, context.Cause looks up the wrapped context instead of calling Err.
 	if value == any(c.Context) && c.Context.Err() != nil {

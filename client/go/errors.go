@@ -23,7 +23,8 @@ var (
 	ErrMayRunAgain = errors.New("raftlock: work completed but may run again")
 	// ErrUnavailable means that no server could serve the request in time.
 	ErrUnavailable = errors.New("raftlock: cluster unavailable")
-	// ErrInvalid means that an argument or a setting is invalid.
+	// ErrInvalid means that an argument or a setting is invalid, or that a call would wait forever
+	// for its caller's lock.
 	ErrInvalid = errors.New("raftlock: invalid argument")
 	// ErrDenied means that authentication failed or that the principal lacks a required permission.
 	ErrDenied = errors.New("raftlock: permission denied")

@@ -11,19 +11,21 @@ import (
 // Lock is a held lock. Its lease is renewed in the background until the lock is released or lost. A
 // Lock is safe for concurrent use.
 type Lock struct {
-	client     *Client
-	names      []string
-	ctx        context.Context
-	holderCtx  holderContext // wraps ctx; returned by Context
-	tell       context.CancelCauseFunc
-	isAsync    bool // see AsyncRelease
-	isMarkable bool
-	acquiredAt time.Duration
-	maxHold    time.Duration // endless if there is no limit
-	revoked    chan struct{}
-	sequence   atomic.Uint64 // the sequence number of the last Annotate
-	releasing  sync.WaitGroup
-	released   error // the result of the release
+	client      *Client
+	names       []string
+	ctx         context.Context
+	holderCtx   holderContext // wraps ctx; returned by Context
+	tell        context.CancelCauseFunc
+	outer       *Lock // the lock whose context is the parent of ctx, or nil
+	isAsync     bool  // see AsyncRelease
+	isExclusive bool
+	isMarkable  bool
+	acquiredAt  time.Duration
+	maxHold     time.Duration // endless if there is no limit
+	revoked     chan struct{}
+	sequence    atomic.Uint64 // the sequence number of the last Annotate
+	releasing   sync.WaitGroup
+	released    error // the result of the release
 
 	// mu is never held during a network call, so that a loss is always signaled on time.
 	mu            sync.Mutex
@@ -49,7 +51,8 @@ type Lock struct {
 type Revocation struct{ By, Reason string }
 
 // Lock acquires the named lock, waiting in FIFO order if it is unavailable. The caller must call
-// [Lock.Release]. Locks are not reentrant.
+// [Lock.Release]. Locks are not reentrant: without [Wait], a call that gets the context of the lock
+// that it would wait for fails with [ErrInvalid].
 //
 // ctx applies only to the wait. If ctx is done first, the request leaves the queue, and the error
 // wraps both ctx.Err() and its cause. The acquired lock has its own context, [Lock.Context].
@@ -68,7 +71,7 @@ func (c *Client) TryLock(ctx context.Context, name string, options ...Option) (*
 
 // hold acquires a lock within ctx. The lock's context is a child of parent.
 func (c *Client) hold(ctx, parent context.Context, t terms, atClose func(*Lock)) (*Lock, error) {
-	if err := t.check(); err != nil {
+	if err := cmp.Or(t.check(), c.checkNesting(ctx, t)); err != nil {
 		return nil, err
 	}
 	isVerbose := c.events.isVerbose() // before the grant, because the logger may block
@@ -95,6 +98,8 @@ func (c *Client) hold(ctx, parent context.Context, t terms, atClose func(*Lock))
 		isLeased:      true,
 		revoked:       make(chan struct{}),
 		isAsync:       t.asyncRelease,
+		outer:         enclosingLock(parent),
+		isExclusive:   t.isExclusive(),
 		isMarkable:    t.isMarkable(),
 		noAutoRenew:   t.noAutoRenew,
 		needsRenewals: !t.noAutoRenew,
@@ -102,7 +107,7 @@ func (c *Client) hold(ctx, parent context.Context, t terms, atClose func(*Lock))
 		maxHold:       min(cmp.Or(t.maxHold, endless), endless),
 	}
 	l.ctx, l.tell = context.WithCancelCause(parent)
-	l.holderCtx.Context = l.ctx
+	l.holderCtx = holderContext{Context: l.ctx, lock: l}
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.timer = time.AfterFunc(l.untilCheck(l.acquiredAt), l.onTimer)

@@ -114,8 +114,10 @@ func (t terms) mode() string {
 	return ""
 }
 
+func (t terms) isExclusive() bool { return t.mode() == "" }
+
 // isMarkable reports whether the lock can be marked done.
-func (t terms) isMarkable() bool { return len(t.names) == 1 && t.mode() == "" }
+func (t terms) isMarkable() bool { return len(t.names) == 1 && t.isExclusive() }
 
 func (t terms) check() error {
 	if err := cmp.Or(checkMetadata(t.metadata), checkTTL(t.ttl, t.delay), checkSpan("Wait", t.wait), checkSpan("MaxHold", t.maxHold)); err != nil {

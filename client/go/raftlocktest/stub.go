@@ -13,9 +13,9 @@ import (
 )
 
 // Stub is a [raftlock.Locker] without a server. It grants every lock that is not denied, even one
-// that is already held, with increasing fencing tokens. It keeps no done marks, so Once and Every
-// run their work each time. Its locks and events behave like the real client's. A Stub is safe for
-// concurrent use.
+// that another caller holds, with increasing fencing tokens. It keeps no done marks, so Once and
+// Every run their work each time. Its locks and events behave like the real client's. A Stub is
+// safe for concurrent use.
 //
 // Leases and [raftlock.MaxHold] run on the system's clock, even inside a testing/synctest bubble.
 // To simulate an expired lease, call [Stub.Lose].
