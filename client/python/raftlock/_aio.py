@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, Self, TypeV
 
 from . import _raftlock
 from ._base import ClientBase, GuardBase, LockBase, ends_block, rest_of_wait
-from ._child_task import current_task, run_in_child_task
+from ._child_task import current_task, is_cancellation_pending, run_in_child_task
 from ._client import end_block
 from ._deferred import check_started, is_asyncio_future, is_thread_future, raise_if_failed
 from ._nesting import Block
@@ -203,6 +203,9 @@ class AsyncClient(ClientBase["AsyncLock"]):
 
         A normal return means that the cluster has recorded the done mark. During an outage, this retries until the lease expires.
         `MayRunAgain` means that `work` returned but was not marked done. Any other `LimitReached` means that `work` did not start.
+
+        If `work` catches a cancellation and returns, it is not marked done, and the cancellation is raised again. If it runs to its end
+        despite the cancellation, call `guard.finish` as its last step.
 
         The other options are those of `lock`. Work that exceeds `max_hold` is not marked done.
         """
@@ -444,9 +447,23 @@ class AsyncLock(LockBase["AsyncGuard"]):
         return output
 
     async def _run_job(self, guard: AsyncGuard, work: Callable[[AsyncGuard], object], keep: Callable[[], Seconds]) -> None:
+        """Marks the lock done, unless the work has returned after a cancellation, and so may have stopped early."""
+        loss = guard._loss
+        assert loss is not None, "the guard belongs to a block"
+
         async def run() -> None:
             raise_if_failed(await self._run_work(guard, work))
-            await guard._finish_job(keep())
+
+            # After a loss or a close, `_finish_job` fails by itself.
+            cancellations = loss.other_cancellations()
+            if cancellations <= 0 or guard._is_marked:
+                await guard._finish_job(keep())
+                return
+
+            is_unseen = cancellations == 1 and await is_cancellation_pending()
+            if is_unseen:
+                await guard._finish_job(keep())
+            raise asyncio.CancelledError
 
         await run_in_child_task(run)
 
@@ -559,6 +576,10 @@ class _Loss:
             self._is_lost = True
             if not self._task.cancel():
                 _log_in_background(uncanceled_block(guard.name))
+
+    def other_cancellations(self) -> int:
+        """How often others have canceled the task during the block."""
+        return self._task.cancelling() - self._cancelling - int(self._is_lost)
 
     def is_loop_closed(self) -> bool:
         """If so, the block can never end."""

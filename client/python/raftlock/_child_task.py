@@ -42,3 +42,12 @@ async def run_in_child_task(work: Callable[[], Awaitable[T]]) -> T:
         if failure is None:
             raise
     raise failure
+
+
+async def is_cancellation_pending() -> bool:
+    """Whether the current task was canceled after its last `await`, as by a signal handler. Consumes that cancellation."""
+    try:
+        await asyncio.sleep(0)
+    except asyncio.CancelledError:
+        return True
+    return False

@@ -52,8 +52,8 @@ def parse(words: list[str]) -> dict[str, Any]:
         match key:
             case "shared":
                 options["shared"] = True
-            case "stubborn":
-                options["stubborn"] = True
+            case "stubborn" | "quiet":
+                options[key] = True
             case "renew":
                 options["auto_renew"] = value != "0"
             case "permits":
@@ -243,6 +243,7 @@ class Driver:
 
     async def job(self, key: str, kind: str, name: str, options: dict[str, Any]) -> None:
         self.allow_cancel(key)
+        work = self.quiet_work if options.pop("quiet", False) else self.work
         try:
             if kind == "lead":
                 await self.client.lock(name, **options).lead(lambda guard: self.term(key, guard))
@@ -251,7 +252,7 @@ class Driver:
                 async with self.client.lock(*name.split(","), **options) as guard:
                     await self.work(key, guard)
                 say(key, "ran")
-            elif await getattr(self.client, kind)(name, lambda guard: self.work(key, guard), **options):
+            elif await getattr(self.client, kind)(name, lambda guard: work(key, guard), **options):
                 say(key, "ran")
             elif kind == "once":
                 say(key, "done")
@@ -261,6 +262,8 @@ class Driver:
                 say(key, "done", millis(skip.last_run or 0))
         except WorkFailed:
             say(key, "failed")
+        except raftlock.MayRunAgain:
+            say(key, "unsure")
         except (asyncio.CancelledError, raftlock.ClientClosed):
             say(key, "cancelled")
         except raftlock.LockLost as lost:
@@ -288,6 +291,10 @@ class Driver:
             await self.work(key, guard)
         finally:
             self.report_loss(key, guard)
+
+    async def quiet_work(self, key: str, guard: raftlock.AsyncGuard) -> None:
+        with contextlib.suppress(asyncio.CancelledError):
+            await self.work(key, guard)
 
     async def work(self, key: str, guard: raftlock.AsyncGuard) -> None:
         order = self.orders[key] = self.loop.create_future()
