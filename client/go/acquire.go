@@ -86,7 +86,7 @@ func (c *Client) acquire(ctx context.Context, t terms, began time.Duration) ([]*
 		var busy *BusyError
 		if errors.As(err, &busy) && busy.kind == ErrNotAcquired && now() < q.deadline {
 			first = busy.Name
-		} else if q.candidate != nil && isOutOfCapacity(err) && now() < q.deadline {
+		} else if q.candidate.retriesAfter(ctx, err) && now() < q.deadline {
 			q.candidate.pause(ctx, first, err, q.deadline-now())
 			continue
 		} else if err != errAgain {

@@ -47,7 +47,7 @@ type Config struct {
 	MaxHold time.Duration
 	// ConnectTimeout is how long a call tries to reach a server before it fails with
 	// [ErrUnavailable]. It should be longer than a leader election. It does not apply to renewals,
-	// releases or [Client.Close]. Defaults to 5 seconds.
+	// releases or [Client.Close], and [Client.Lead] retries after it. Defaults to 5 seconds.
 	ConnectTimeout time.Duration
 	// Logger receives lost locks as warnings, failovers at info level, and other events at debug
 	// level. Defaults to [slog.Default].

@@ -121,9 +121,10 @@ func (l *Lock) mayHaveStoppedEarly() bool {
 // waits for work to return, reacquires the lock, and calls work again. If work returns before the
 // lock is lost, Lead returns its result.
 //
-// While a quota, the lock table, the lock's queue or the leader's disk is full, Lead retries about
-// once a second, within its [Wait], and logs the reason to [Config.Logger] once a minute. Lead
-// returns if acquiring the lock fails in any other way.
+// While no server responds, or a quota, the lock table, the lock's queue or the leader's disk is
+// full, Lead retries within its [Wait], and logs the reason to [Config.Logger] once a minute. Lead
+// returns if acquiring the lock fails in any other way. To fail on a wrong address, call
+// [Client.Get] first.
 func (c *Client) Lead(ctx context.Context, name string, work Work, options ...Option) error {
 	t := c.newTerms(name, options)
 	t.candidate = &candidate{events: c.events}

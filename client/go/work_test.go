@@ -87,7 +87,7 @@ func TestLeadOutlastsAFullClusterAndSaysWhyOnce(t *testing.T) {
 	wantError(t, connect(t, f).Lead(t.Context(), "a", noWork), nil)
 	want(t, strings.Count(log.String(), "no room"), 1)
 	first, second := next(t, f.seen["Lock"]), next(t, f.seen["Lock"])
-	want(t, second.at.Sub(first.at) >= capacityPause/2, true)
+	want(t, second.at.Sub(first.at) >= candidatePause/2, true)
 }
 
 func TestLeadStopsRetryingAfterItsWaitOrAtClose(t *testing.T) {
