@@ -55,7 +55,7 @@ impl Keeper {
         self.end_overdue_holds(now);
 
         self.end_calls();
-        self.shared.clear();
+        self.shared = Default::default();
         self.continue_closing(now);
     }
 

@@ -86,7 +86,7 @@ impl Keeper {
 
     fn slot_for(&mut self, kind: LeaseUse, terms: LeaseTerms) -> Slot {
         if kind == LeaseUse::Shared
-            && let Some(&slot) = self.shared.get(&terms)
+            && let Some(slot) = self.shared.reuse(terms)
         {
             return slot;
         }
@@ -110,7 +110,7 @@ impl Keeper {
         let session = self.session(slot);
         if session.kind == LeaseUse::Shared {
             session.kind = LeaseUse::Private;
-            self.shared.retain(|_, shared| *shared != slot);
+            self.shared.remove(slot);
         }
     }
 
@@ -490,8 +490,7 @@ impl Keeper {
 
     pub(super) fn remove_session(&mut self, slot: Slot) -> Option<ClientSession> {
         let session = self.sessions.remove(slot)?;
-        self.shared.retain(|_, shared| *shared != slot);
-        self.by_key.retain(|_, of_key| *of_key != slot);
+        self.shared.remove(slot);
         if let Some(id) = session.id() {
             self.by_id.remove(&id);
         }

@@ -17,6 +17,7 @@ mod lookups;
 mod probe;
 mod replacement;
 mod sessions;
+mod shared;
 mod spread;
 mod standby;
 mod streams;
@@ -39,7 +40,7 @@ use crate::keeper::config::ClientConfig;
 use crate::net::endpoints::EndpointRotation;
 use crate::net::transport::{AcceptedStream, Conn, Connector, Health, QueryResponse};
 use crate::net::wire::{Attachment, Key, Number, OpError, ServerEvent, SessionId, millis};
-use crate::session::lease::{BootTime, LeaseTerms, Now};
+use crate::session::lease::{BootTime, Now};
 use crate::session::tickets::{CallId, Effects};
 use crate::session::{ClientSession, LeaseExpired};
 use crate::system::environment::{ConnectTarget, Executor, LeaseClock, Random};
@@ -52,6 +53,7 @@ pub(crate) use command::{
     AcquireRequest, Acquired, HoldUpdate, KeeperCommand, KeeperHandle, ReplySender, Response,
 };
 use sessions::Sessions;
+use shared::SharedSessions;
 use streams::{Need, ServerStreams};
 
 /// Events from the keeper's tasks.
@@ -126,11 +128,10 @@ pub(crate) struct Keeper {
     reporter: Reporter,
     streams: ServerStreams,
     sessions: Sessions,
-    /// The sessions that several locks can share, keyed by the lease settings they were opened
-    /// with. Excludes closing sessions.
-    shared: BTreeMap<LeaseTerms, Slot>,
+    shared: SharedSessions,
     by_id: BTreeMap<SessionId, Slot>,
-    /// The sessions whose open or resume is awaiting a response.
+    /// The sessions whose open or resume is awaiting a response. A session may have been removed
+    /// in the meantime: see `attaching`.
     by_key: BTreeMap<Key, Slot>,
     calls: FxHashMap<CallId, Call>,
     /// The reads that have yet to be sent. Some of these calls may have completed in the meantime.
@@ -200,7 +201,7 @@ impl Keeper {
                 log.clone(),
             ),
             sessions: Sessions::default(),
-            shared: BTreeMap::new(),
+            shared: SharedSessions::default(),
             by_id: BTreeMap::new(),
             by_key: BTreeMap::new(),
             calls: FxHashMap::default(),
@@ -477,8 +478,11 @@ impl Keeper {
         for slot in self.sessions.awake() {
             let session = self.session(slot);
             if !session.is_closing() && session.is_unused(now) {
-                session.close();
-                self.shared.retain(|_, shared| *shared != slot);
+                self.close_session(slot);
+            } else if let Some(since) = session.idle_since()
+                && let Some(surplus) = self.shared.note_idle(slot, since)
+            {
+                self.close_session(surplus);
             }
 
             let session = self.session(slot);
@@ -486,6 +490,21 @@ impl Keeper {
                 self.remove_session(slot);
             }
         }
+    }
+
+    fn close_session(&mut self, slot: Slot) {
+        self.session(slot).close();
+        self.shared.remove(slot);
+    }
+
+    /// Returns the session whose open or resume has this key, unless it has been removed.
+    fn attaching(&mut self, key: Key) -> Option<Slot> {
+        let slot = *self.by_key.get(&key)?;
+        if self.sessions.get(slot).is_none() {
+            self.by_key.remove(&key);
+            return None;
+        }
+        Some(slot)
     }
 
     /// Renews all sessions that are due, under one sequence number. Sessions that request no new
@@ -674,9 +693,9 @@ impl Keeper {
                 }
             }
             ServerEvent::Lost { session, key } => {
-                let Some(&slot) = self.by_id.get(&session).or(self.by_key.get(&key)) else {
-                    return;
-                };
+                let attaching = self.attaching(key);
+                self.by_key.remove(&key);
+                let Some(slot) = self.by_id.get(&session).copied().or(attaching) else { return };
                 if self.session(slot).is_closing() {
                     self.end_session(slot, Ok(()));
                 } else {
@@ -694,14 +713,15 @@ impl Keeper {
             _ if self.streams.current.as_ref().is_none_or(|current| current.id != stream) => {}
 
             ServerEvent::Opened { key, session, number } => {
-                let Some(slot) = self.by_key.remove(&key) else { return };
+                let Some(slot) = self.attaching(key) else { return };
+                self.by_key.remove(&key);
                 self.by_id.insert(session, slot);
                 self.streams.on_stream_working(now.at);
                 let opened = self.session(slot).on_opened(now, session, number);
                 self.lose_if_expired(slot, opened);
             }
             ServerEvent::Resumed { key, part, more } => {
-                let Some(&slot) = self.by_key.get(&key) else { return };
+                let Some(slot) = self.attaching(key) else { return };
                 if !more {
                     self.by_key.remove(&key);
                     self.streams.on_stream_working(now.at);
@@ -717,7 +737,7 @@ impl Keeper {
                 self.apply_effects(now, slot, effects);
             }
             ServerEvent::Superseded { key } => {
-                if self.by_key.contains_key(&key) {
+                if self.attaching(key).is_some() {
                     let reason = "a newer stream took over the session";
                     self.fail_over(now, ServerFailure::new(reason));
                 }
@@ -746,7 +766,8 @@ impl Keeper {
     /// Handles a rejected open, resume or renewal. The stream still works.
     fn on_rejected(&mut self, now: Now, key: Key, session: SessionId, error: OpError) {
         // Only an open or a resume has a key.
-        if let Some(slot) = self.by_key.remove(&key) {
+        if let Some(slot) = self.attaching(key) {
+            self.by_key.remove(&key);
             self.on_attach_rejected(now, slot, error);
         } else if let Some(&slot) = self.by_id.get(&session) {
             self.on_renewal_rejected(now, slot, error);

@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use super::{ClientSession, CloseState, LeaseUse, Stage};
 use crate::net::wire::OpError;
 use crate::session::lease::{BootTime, LeaseTerms, Now, margin};
@@ -147,9 +149,13 @@ impl ClientSession {
         self.has_lock_delay() && self.tickets.are_all_lost()
     }
 
+    /// Since when the session has had no requests, as of the last [`is_unused`](Self::is_unused).
+    pub(crate) fn idle_since(&self) -> Option<Instant> {
+        self.idle_since
+    }
+
     /// Whether the session can be closed: an unshared session once its locks are gone, or a shared
-    /// session after one TTL without requests. This keeps a client that uses many different TTLs
-    /// from accumulating sessions.
+    /// session after one TTL without requests.
     pub(crate) fn is_unused(&mut self, now: Now) -> bool {
         if !self.tickets.is_empty() || !self.extends.is_empty() {
             self.idle_since = None;

@@ -11,6 +11,7 @@ mod events;
 mod every;
 mod failover;
 mod guard;
+mod idle_sessions;
 mod max_hold;
 mod network;
 mod reads;
