@@ -162,20 +162,12 @@ impl Error {
         matches!(self.kind(), WaitTimeout | Unavailable | Lost | QueueFull | LimitReached)
     }
 
-    /// Whether a quota, the lock table, the lock's queue or the leader's disk is full.
-    pub(crate) fn is_out_of_capacity(&self) -> bool {
+    /// Whether no server is reachable, or a quota, the lock table, the lock's queue or the leader's
+    /// disk is full.
+    pub(crate) fn is_temporary(&self) -> bool {
         match self {
-            Error::LimitReached(_) | Error::QueueFull(_) => true,
+            Error::Unavailable(_) | Error::LimitReached(_) | Error::QueueFull(_) => true,
             Error::Refused { reason: why, .. } => why == reason::DISK_LOW,
-            // A server rejects the stream of a client that has exhausted its `streams` quota. The
-            // caller then gets `Unavailable`.
-            Error::Unavailable(outage) => outage.endpoints.iter().any(|failure| {
-                let status = failure
-                    .source
-                    .as_deref()
-                    .and_then(|source| source.downcast_ref::<tonic::Status>());
-                status.is_some_and(|status| status.code() == tonic::Code::ResourceExhausted)
-            }),
             _ => false,
         }
     }

@@ -297,9 +297,9 @@ impl LockBuilder {
     /// The client logs each lost lock through `tracing` at WARN level. A revoked leader keeps
     /// leading until its lease expires; use [`LockGuard::revoked`] to step down earlier.
     ///
-    /// While a quota, the lock table, the lock's queue or the Raft leader's disk is full, the
-    /// candidate retries about once a second and logs the error once a minute. It returns the error
-    /// only when its [`wait`](LockBuilder::wait) timeout expires.
+    /// While no server is reachable, or a quota, the lock table, the lock's queue or the Raft
+    /// leader's disk is full, the candidate keeps retrying, and logs the error once a minute. It
+    /// returns the error only when its [`wait`](LockBuilder::wait) timeout expires.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {

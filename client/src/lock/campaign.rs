@@ -1,5 +1,5 @@
-//! Retries the acquire of a leader election candidate while the cluster is out of capacity, for
-//! example because a quota is full.
+//! Retries the acquire of a leader election candidate until a server is reachable and the cluster
+//! has capacity.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,9 +29,7 @@ impl LockBuilder {
         let mut attempt = self.clone();
         loop {
             let error = match attempt.await {
-                Err(error) if error.is_out_of_capacity() && wait_left() != Some(Duration::ZERO) => {
-                    error
-                }
+                Err(error) if error.is_temporary() && wait_left() != Some(Duration::ZERO) => error,
                 outcome => return outcome,
             };
 

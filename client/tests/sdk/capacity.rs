@@ -1,5 +1,5 @@
-//! Tests that a leader election candidate keeps retrying while a quota, the lock table, a wait
-//! queue or the disk is full.
+//! Tests that a leader election candidate keeps retrying while no server is reachable, or a quota,
+//! the lock table, a wait queue or the disk is full.
 
 use raftlock::{CancellationToken, Error};
 use raftlock_proto::reason;
@@ -83,4 +83,30 @@ async fn a_new_candidate_keeps_retrying_while_the_stream_quota_is_full() {
     let mut stream = server.stream().await;
     stream.open(1).await;
     assert_eq!(stream.acquire().await.names, ["k"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_candidate_that_starts_before_its_server_leads() {
+    let (_net, mut server, client) = pair().await;
+    let (warnings, _collecting) = Warnings::collect();
+    server.set(State::Down);
+    let limited = client.lock("k").wait(s(7.0)).lead(async |_| ()).await;
+    assert!(matches!(limited, Err(Error::Unavailable(_))), "{limited:?}");
+
+    let leading = tokio::spawn(client.lock("k").lead(async |_| 7));
+    tokio::time::sleep(s(30.0)).await;
+    assert!(!leading.is_finished());
+    assert_eq!(warnings.count("cannot join the election"), 1);
+
+    server.set(State::Up);
+    server.serve_sessions(&table::Table::default());
+    assert_eq!(leading.await.unwrap().unwrap(), 7);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_candidate_with_denied_credentials_gives_up() {
+    let (_net, server, client) = pair().await;
+    server.reject(Some(tonic::Status::unauthenticated("unknown auth token")));
+    let led = client.lock("k").lead(async |_| ()).await;
+    assert!(matches!(led, Err(Error::PermissionDenied(_))), "{led:?}");
 }
