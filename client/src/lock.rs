@@ -257,10 +257,6 @@ impl LockBuilder {
     /// Bind the result to a variable: `try_acquire().await?;` releases the lock immediately,
     /// without a compiler warning.
     ///
-    /// After [SIGTERM](crate::stop_on_sigterm), this returns `None` even if the lock is free. To
-    /// tell the two cases apart, use [`try_acquire_or_stop`](LockBuilder::try_acquire_or_stop).
-    /// Only that method honors [`until`](LockBuilder::until).
-    ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let cluster = raftlock_testing::Cluster::start(1).await;
@@ -277,7 +273,7 @@ impl LockBuilder {
     /// request is canceled. Otherwise the same as awaiting the builder, except for
     /// [`Error::WaitTimeout`].
     pub async fn try_acquire(self) -> Result<Option<LockGuard>, Error> {
-        match self.wait(Duration::ZERO).acquire_now().await {
+        match self.wait(Duration::ZERO).acquire().await {
             Ok(guard) => Ok(Some(guard)),
             Err(Error::WaitTimeout(_)) => Ok(None),
             Err(error) => Err(error),

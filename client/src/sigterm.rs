@@ -47,14 +47,12 @@ pub(crate) fn stop_of_inner_wait() -> Option<CancellationToken> {
 ///
 /// - The returned cancellation token fires. **Work that runs indefinitely, such as a leader's, must
 ///   observe it.**
-/// - Clients in this process stop acquiring locks, as if every lock were held elsewhere.
-///   `try_acquire` returns `None`, whereas
-///   [`try_acquire_or_stop`](crate::LockBuilder::try_acquire_or_stop) fails with
-///   [`Error::Stopped`].
-/// - Inside the work passed to `lead`, `once`, `every`, `with_lock` or `run`, waiting for another
-///   lock fails with [`Error::Stopped`]. All other acquires keep waiting, even in tasks spawned by
-///   that work. Work that awaits such a task would never finish, so pass the cancellation token to
-///   that acquire's [`until`](crate::LockBuilder::until).
+/// - Clients in this process stop acquiring locks. Inside the work passed to `lead`, `once`,
+///   `every`, `with_lock` or `run`, an acquire or `try_acquire` fails with [`Error::Stopped`].
+/// - Anywhere else, it does not return, except with `Stopped` at its wait timeout. An earlier error
+///   could end `main`, and with it the work that is still finishing. If the calling task holds a
+///   guard, polls other work, or is awaited by such work, pass the cancellation token to
+///   [`until`](crate::LockBuilder::until).
 /// - Each lock stays held until its work completes or is dropped, and is then released immediately.
 ///   During an outage, `once` and `every` keep trying to set their done mark until the
 ///   lease expires.

@@ -316,8 +316,8 @@ impl Keeper {
     }
 
     /// Cancels all acquires in the cluster, because the process is exiting. Their callers keep
-    /// waiting, as if the locks were held elsewhere. An error could propagate through the
-    /// application and abort work that is still finishing under another lock.
+    /// waiting, even for a try-lock. An error could propagate through the application and abort
+    /// work that is still finishing under another lock.
     pub(super) fn end_acquires(&mut self) {
         for request in self.calls_that(|state| matches!(state, CallState::Acquiring { .. })) {
             let call = self.calls.get_mut(&request).map(|call| &mut call.state);
@@ -327,7 +327,7 @@ impl Keeper {
 
             self.abandon(previous_slot, request);
             if !waits {
-                self.fail_as_not_acquired(request, LockContention::default(), Vec::new());
+                self.clear_timers(request);
             }
         }
     }
@@ -427,17 +427,13 @@ impl Keeper {
         };
 
         let slot = *slot;
-        let is_queued = position.is_some() || self.exit_stage.is_some();
+        let is_queued = position.is_some();
         let rate_limited =
             self.sessions.get(slot).and_then(|session| session.tickets.rate_limited(request));
-        if is_queued {
-            // An exiting process does not send acquires, so there are no endpoint failures
-            // to report.
-            let unreachable = if self.exit_stage.is_some() {
-                Vec::new()
-            } else {
-                self.streams.endpoint_failures()
-            };
+        if self.exit_stage.is_some() {
+            self.fail(request, Error::Stopped);
+        } else if is_queued {
+            let unreachable = self.streams.endpoint_failures();
             self.fail_as_not_acquired(request, LockContention::default(), unreachable);
             self.abandon(slot, request);
         } else if let Some(error) = rate_limited {

@@ -34,7 +34,7 @@ impl Keeper {
         wanted: AcquireRequest,
         reply: ReplySender<Acquired>,
     ) {
-        // An exiting process sends nothing, and acts as if the lock were held elsewhere.
+        // An exiting process sends nothing: see `end_acquires`.
         let is_exiting = self.exit_stage.is_some();
 
         let wait = wanted.wait;
@@ -42,9 +42,7 @@ impl Keeper {
         self.begin_call(now, request, state);
 
         match wait {
-            Some(Duration::ZERO) if is_exiting => {
-                self.fail_as_not_acquired(request, LockContention::default(), Vec::new())
-            }
+            Some(Duration::ZERO) if is_exiting => {}
             Some(Duration::ZERO) => {
                 self.set_timer(request, now.at + self.connect_timeout, Timer::Limit)
             }

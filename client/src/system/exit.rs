@@ -108,14 +108,6 @@ fn keepers() -> Option<MutexGuard<'static, Keepers>> {
     None
 }
 
-/// Whether any keeper has been told that the process is exiting, and has therefore stopped
-/// acquiring locks.
-pub(crate) fn is_process_ending() -> bool {
-    let Some(keepers) = keepers() else { return false };
-    let own = keepers.iter().filter(|(process, _)| *process == ProcessId::current());
-    own.filter_map(|(_, keeper)| keeper.upgrade()).any(|keeper| keeper.asked().is_some())
-}
-
 /// Requests `stage` from all keepers of this process, including any started since the last call.
 /// Returns whether all have completed it.
 pub(crate) fn have_all_done(stage: EndStage) -> bool {

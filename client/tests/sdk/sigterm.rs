@@ -1,5 +1,5 @@
 //! Tests graceful shutdown. After SIGTERM, a running job still marks its lock done, so that no
-//! other host runs the job again. `try_acquire_or_stop` reports the shutdown.
+//! other host runs the job again. No acquire reports a free lock as taken.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -21,7 +21,14 @@ async fn after_sigterm_new_acquires_fail_and_a_done_mark_is_retried_through_an_o
     cluster.kill(0).await;
     // SAFETY: the child has not been reaped yet, so its PID is still valid.
     assert_eq!(unsafe { libc::kill(child.id() as i32, libc::SIGTERM) }, 0);
-    assert_eq!(lines.next().unwrap(), "Err(Stopped)");
+    for expected in [
+        "try under a lock: Err(Stopped)",
+        "try with until: Err(Stopped)",
+        "timed wait: Err(Stopped)",
+        "try elsewhere has returned: false",
+    ] {
+        assert_eq!(lines.next().unwrap(), expected);
+    }
 
     // An exiting process would give up on an ordinary release during an outage this long. It must
     // keep retrying the done mark.
@@ -41,7 +48,13 @@ async fn job() {
     let work = async |_: &raftlock::LockGuard| {
         println!("working");
         stop.cancelled().await;
-        println!("{:?}", tokio::spawn(client.lock("free").try_acquire_or_stop()).await.unwrap());
+        let free = client.lock("free");
+        let elsewhere = tokio::spawn(free.clone().try_acquire());
+        println!("try under a lock: {:?}", free.clone().try_acquire().await);
+        let until = tokio::spawn(free.clone().until(stop.clone()).try_acquire());
+        println!("try with until: {:?}", until.await.unwrap());
+        println!("timed wait: {:?}", tokio::spawn(free.wait(s(0.1)).acquire()).await.unwrap());
+        println!("try elsewhere has returned: {}", elsewhere.is_finished());
         Ok::<_, Error>(())
     };
     let _ = client.once("job", s(600.0), work).await;

@@ -93,7 +93,7 @@ async fn a_holder_keeps_running_but_acquires_no_further_locks() {
         after_printing(command.spawn().expect("the test binary"), "holds the first lock").await;
     terminate_twice(&child).await;
     let output = output(child).await;
-    assert!(output.contains("none: true, in time: true, stopped: true"), "{output}");
+    assert!(output.contains("nested: true, tried: true, waited: true"), "{output}");
     assert!(client.get("first").await.expect("a response").is_free());
     cluster.end().await;
 }
@@ -105,13 +105,13 @@ async fn holder() {
     let client = Client::from_env().await.expect("a server responds");
     let first = client.lock("first").await.expect("granted");
     println!("holds the first lock");
-    let itself = first.run(client.lock("first").until(first.cancellation_token()).acquire()).await;
-    let stopped = matches!(itself, Ok(Err(Error::Stopped))) && stop.is_cancelled();
-    let none = client.lock("second").try_acquire().await.expect("a response").is_none();
+    let itself = first.run(client.lock("first").wait(Duration::from_secs(600)).acquire()).await;
+    let nested = matches!(itself, Ok(Err(Error::Stopped))) && stop.is_cancelled();
+    let tried = client.lock("second").until(stop.clone()).try_acquire().await;
+    let tried = matches!(tried, Err(Error::Stopped));
     let waited = client.lock("second").wait(Duration::from_millis(100)).await;
-    let in_time =
-        matches!(waited, Err(Error::WaitTimeout(timeout)) if timeout.unreachable.is_empty());
-    println!("none: {none}, in time: {in_time}, stopped: {stopped}");
+    let waited = matches!(waited, Err(Error::Stopped));
+    println!("nested: {nested}, tried: {tried}, waited: {waited}");
     drop(first);
     std::future::pending::<()>().await;
 }
