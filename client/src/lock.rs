@@ -1,6 +1,7 @@
 //! The builder of a lock request, and the future that acquires the lock.
 
 mod campaign;
+mod jobs;
 mod stop;
 
 use std::fmt;
@@ -15,13 +16,12 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 use tracing::field::Empty;
 
-use crate::error::{Done, Error, HumanDuration, LostReason};
+use crate::error::{Error, LostReason};
 use crate::guard::{GuardState, LockGuard};
 use crate::info::Mode;
 use crate::keeper::limits;
 use crate::keeper::{AcquireRequest, Acquired, KeeperCommand, KeeperHandle};
 use crate::net::wire::LockArguments;
-use crate::schedule::{RunStart, Schedule};
 use crate::session::LeaseUse;
 use crate::session::hold::HoldAction;
 use crate::session::lease::LeaseTerms;
@@ -210,47 +210,6 @@ impl LockBuilder {
         self
     }
 
-    /// Makes the request one run of a periodic job. The run started `elapsed` ago, and clones of
-    /// this builder keep that start time. If the run is due, it gets the lock even if the last run
-    /// left it [marked done](LockGuard::finish). Otherwise the request fails with [`Error::Done`].
-    ///
-    /// Prefer [`every`](LockBuilder::every), unless you need to finish the guard yourself:
-    ///
-    /// ```
-    /// # use std::time::{Duration, Instant};
-    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await;
-    /// # let client = cluster.connect().await;
-    /// let hourly = raftlock::Schedule::every(Duration::from_secs(3600));
-    /// let started = Instant::now();
-    /// let run = client.lock("report").scheduled(hourly, started.elapsed());
-    /// let guard = run.clone().await?;
-    /// guard.finish_within_lease(hourly.keep(started.elapsed())).await?;
-    /// assert!(matches!(run.await, Err(raftlock::Error::Done(_))));
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// The request fails with [`Error::InvalidArgument`] if the schedule is out of range, or if the
-    /// request has several lock names or uses `shared` or `permits`.
-    pub fn scheduled(self, schedule: impl Into<Schedule>, elapsed: Duration) -> LockBuilder {
-        let run = RunStart::new(schedule.into(), elapsed, self.handle.shared.clock.clone());
-        self.for_run(Arc::new(run))
-    }
-
-    /// Declares that you will mark the lock done with [`LockGuard::finish`]. If the cluster has no
-    /// room for another done mark, the request then fails with [`Error::LimitReached`], before you
-    /// do work that other hosts would repeat. No room is reserved. `once`, `every` and
-    /// [`scheduled`](LockBuilder::scheduled) imply this.
-    pub fn marks_done(mut self) -> LockBuilder {
-        Arc::make_mut(&mut self.wanted.lock).marks_done = true;
-        self
-    }
-
-    fn for_run(mut self, run: Arc<RunStart>) -> LockBuilder {
-        Arc::make_mut(&mut self.wanted.lock).run = Some(run);
-        self.marks_done()
-    }
-
     /// Acquires the lock if it is available and has no waiters, or returns `None`. Never queues,
     /// and ignores [`wait`](LockBuilder::wait).
     ///
@@ -375,119 +334,6 @@ impl LockBuilder {
             }
             // Any other failure came after the work had completed within its lease.
             _ => Ok(output),
-        }
-    }
-
-    /// Like [`Client::once`](crate::Client::once), but with this builder's options, such as a TTL
-    /// or metadata.
-    ///
-    /// ```
-    /// # use std::time::Duration;
-    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await;
-    /// # let client = cluster.connect().await;
-    /// const HOUR: Duration = Duration::from_secs(60 * 60);
-    /// let webhook = client.lock("webhook:81").ttl(Duration::from_secs(60));
-    /// let failed: Result<Option<()>, Box<dyn std::error::Error>> =
-    ///     webhook.clone().once(HOUR, async |_| Err("no network".into())).await;
-    /// assert!(failed.is_err());
-    ///
-    /// // Failed work does not mark the lock done.
-    /// assert_eq!(webhook.once(HOUR, async |_| Ok::<_, raftlock::Error>(200)).await?, Some(200));
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// The same as [`Client::once`](crate::Client::once). Also returns [`Error::InvalidArgument`],
-    /// without running `work`, if the request has several lock names or uses `shared` or `permits`.
-    pub async fn once<T, E: From<Error>>(
-        self,
-        keep: Duration,
-        work: impl AsyncFnOnce(&LockGuard) -> Result<T, E>,
-    ) -> Result<Option<T>, E> {
-        limits::keep(keep)?;
-        if self.wanted.lock.names.len() > 1 || self.wanted.lock.mode != Mode::Exclusive {
-            return Err(
-                Error::InvalidArgument("once requires a single exclusive lock".to_owned()).into()
-            );
-        }
-
-        let Ok(guard) = self.marks_done().acquire_job().await? else { return Ok(None) };
-        let output = guard.run_callback(work).await??;
-        guard.finish_within_lease(keep).await?;
-        Ok(Some(output))
-    }
-
-    /// Like [`Client::every`](crate::Client::every), but with this builder's options, such as a TTL
-    /// or metadata.
-    ///
-    /// ```
-    /// # use std::time::Duration;
-    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await;
-    /// # let client = cluster.connect().await;
-    /// const MINUTE: Duration = Duration::from_secs(60);
-    /// let schedule = raftlock::Schedule::every(15 * MINUTE).min_gap(14 * MINUTE);
-    /// let sync = client.lock("sync").ttl(MINUTE);
-    /// assert_eq!(sync.every(schedule, async |_| Ok::<_, raftlock::Error>(200)).await?, Some(200));
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// The same as [`once`](LockBuilder::once).
-    pub async fn every<T, E: From<Error>>(
-        self,
-        schedule: impl Into<Schedule>,
-        work: impl AsyncFnOnce(&LockGuard) -> Result<T, E>,
-    ) -> Result<Option<T>, E> {
-        let run = Arc::new(RunStart::new(
-            schedule.into(),
-            Duration::ZERO,
-            self.handle.shared.clock.clone(),
-        ));
-
-        let guard = match self.for_run(run.clone()).acquire_job().await? {
-            Ok(guard) => guard,
-            Err(done) => {
-                // Skipping is routine when another host has just run the job. But a run that is
-                // over half a period old probably belongs to the previous period. The current
-                // period may then get no run at all, so warn.
-                if let Some(last_run) = done.last_run
-                    && last_run > run.schedule.period() / 2
-                {
-                    let name = &done.name;
-                    let owner = &done.owner;
-                    let last_run = HumanDuration(last_run);
-                    tracing::warn!(
-                        name, owner, %last_run,
-                        "job skipped, although its last run is over half a period old; \
-                         all hosts must fire at the same time; for an interval, run a loop inside lead"
-                    );
-                }
-                return Ok(None);
-            }
-        };
-
-        let output = guard.run_callback(work).await??;
-        guard.finish_within_lease(run.schedule.keep(run.elapsed())).await?;
-        Ok(Some(output))
-    }
-
-    /// Acquires a job's lock. If the lock is marked done, emits a `Skipped` event and returns the
-    /// done mark instead.
-    async fn acquire_job(self) -> Result<Result<LockGuard, Box<Done>>, Error> {
-        let handle = self.handle.clone();
-        match self.await {
-            Err(Error::Done(done)) => {
-                handle.send(KeeperCommand::Skipped {
-                    name: done.name.clone(),
-                    last_run: done.last_run,
-                });
-                Ok(Err(done))
-            }
-            acquired => Ok(Ok(acquired?.for_aborted_work())),
         }
     }
 
