@@ -190,14 +190,14 @@ impl Client {
     /// one-time jobs, with a lock name that identifies the run, such as `report:2026-12-17`. For a
     /// periodic job, use [`every`](Client::every).
     ///
-    /// Returns `Some` if `work` ran here and the cluster recorded the done mark, or `None` if the
+    /// Returns `true` if `work` ran here and the cluster recorded the done mark, or `false` if the
     /// lock was already marked done. If `work` fails, the lock is lost or the process dies, the
     /// next client to acquire the lock runs the work again. Execution is therefore at-least-once.
     /// For payments, also have your database enforce a unique key and check the fencing token.
     ///
-    /// Any `Ok` marks the lock done, even `Ok(Err(_))`. If `work` wraps a fallible call in
-    /// [`LockGuard::run_blocking`] or a timeout, propagate both errors with `.await??`. Write the
-    /// closure as `async |_| …`, not `|_| async { … }`.
+    /// `work` returns no value, so that `Ok` cannot hide a failure. To get a value out, assign it
+    /// to a variable that the closure borrows. Write the closure as `async |_| …`, not
+    /// `|_| async { … }`.
     ///
     /// Tasks spawned by `work` keep running if the lock is lost, concurrently with the next holder.
     /// See [`LockGuard::run`].
@@ -209,9 +209,9 @@ impl Client {
     /// # let client = cluster.connect().await;
     /// const DAY: Duration = Duration::from_secs(24 * 60 * 60);
     /// // The compiler cannot infer the error type: specify it, or use `anyhow::Ok`.
-    /// let send = async |_: &raftlock::LockGuard| Ok::<_, raftlock::Error>("sent");
-    /// assert_eq!(client.once("report:2026-12-17", 2 * DAY, send).await?, Some("sent"));
-    /// assert_eq!(client.once("report:2026-12-17", 2 * DAY, send).await?, None);
+    /// let send = async |_: &raftlock::LockGuard| Ok::<_, raftlock::Error>(println!("sent"));
+    /// assert!(client.once("report:2026-12-17", 2 * DAY, send).await?);
+    /// assert!(!client.once("report:2026-12-17", 2 * DAY, send).await?);
     /// # Ok(()) }
     /// ```
     ///
@@ -227,12 +227,12 @@ impl Client {
     ///
     /// Dropping the future drops `work` and releases the lock, after its
     /// [lock delay](LockBuilder::lock_delay) if it has one.
-    pub async fn once<T, E: From<Error>>(
+    pub async fn once<E: From<Error>>(
         &self,
         name: impl Into<String>,
         keep: Duration,
-        work: impl AsyncFnOnce(&LockGuard) -> Result<T, E>,
-    ) -> Result<Option<T>, E> {
+        work: impl AsyncFnOnce(&LockGuard) -> Result<(), E>,
+    ) -> Result<bool, E> {
         self.lock(name).once(keep, work).await
     }
 
@@ -243,14 +243,10 @@ impl Client {
     /// [`lead`](LockBuilder::lead): leadership ends when its `work` returns.
     ///
     /// The job is due unless a successful run started less than the
-    /// [minimum gap](Schedule::min_gap) before this call. Returns `Some` if `work` ran here, or
-    /// `None` if the run was skipped. If the last run started more than half a period ago, a skip
+    /// [minimum gap](Schedule::min_gap) before this call. Returns `true` if `work` ran here, or
+    /// `false` if the run was skipped. If the last run started more than half a period ago, a skip
     /// may leave this period without any run, so the skip is logged through `tracing` at WARN
     /// level. As with [`once`](Client::once), the next waiter retries work that failed.
-    ///
-    /// Any `Ok` marks the lock done, even `Ok(Err(_))`. If `work` wraps a fallible call in
-    /// [`LockGuard::run_blocking`] or a timeout, propagate both errors with `.await??`. Write the
-    /// closure as `async |_| …`, not `|_| async { … }`.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -258,28 +254,28 @@ impl Client {
     /// # let cluster = raftlock_testing::Cluster::start(1).await;
     /// # let client = cluster.connect().await;
     /// const HOUR: Duration = Duration::from_secs(60 * 60);
-    /// let send = async |_: &raftlock::LockGuard| Ok::<_, raftlock::Error>("sent");
-    /// assert_eq!(client.every("report", HOUR, send).await?, Some("sent"));
-    /// assert_eq!(client.every("report", HOUR, send).await?, None);
+    /// let send = async |_: &raftlock::LockGuard| Ok::<_, raftlock::Error>(println!("sent"));
+    /// assert!(client.every("report", HOUR, send).await?);
+    /// assert!(!client.every("report", HOUR, send).await?);
     /// # Ok(()) }
     /// ```
     ///
     /// # Errors
     ///
     /// The same as [`once`](Client::once). If the cluster rejects the acquire because a quota is
-    /// full, this returns an error, not `None`.
+    /// full, this returns an error, not `false`.
     ///
     /// # Cancel safety
     ///
     /// Dropping the future drops `work` and releases the lock, after its
     /// [lock delay](LockBuilder::lock_delay) if it has one.
     #[doc(alias("cron", "periodic"))]
-    pub async fn every<T, E: From<Error>>(
+    pub async fn every<E: From<Error>>(
         &self,
         name: impl Into<String>,
         schedule: impl Into<Schedule>,
-        work: impl AsyncFnOnce(&LockGuard) -> Result<T, E>,
-    ) -> Result<Option<T>, E> {
+        work: impl AsyncFnOnce(&LockGuard) -> Result<(), E>,
+    ) -> Result<bool, E> {
         self.lock(name).every(schedule, work).await
     }
 

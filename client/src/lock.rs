@@ -1,6 +1,8 @@
 //! The builder of a lock request, and the future that acquires the lock.
 
 mod campaign;
+#[cfg(doctest)]
+mod failed_jobs;
 mod jobs;
 mod stop;
 

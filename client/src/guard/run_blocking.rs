@@ -36,23 +36,6 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     ///
-    /// A job needs both `?` too, because `once` and `every` count `Ok(Err(_))` as a success, and
-    /// mark the lock done:
-    ///
-    /// ```
-    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await;
-    /// # let client = cluster.connect().await;
-    /// # const DAY: std::time::Duration = std::time::Duration::from_secs(24 * 60 * 60);
-    /// # fn export() -> std::io::Result<()> { Err(std::io::Error::other("the disk is full")) }
-    /// let exported: Result<Option<()>, Box<dyn std::error::Error>> = client
-    ///     .every("export", DAY, async |guard| Ok(guard.run_blocking(|_| export()).await??))
-    ///     .await;
-    /// assert!(exported.is_err());
-    /// assert!(client.lock("export").await.is_ok()); // not marked done
-    /// # Ok(()) }
-    /// ```
-    ///
     /// # Errors
     ///
     /// [`Error::Lost`] as soon as the lock is lost or the client is closed. The thread may still be

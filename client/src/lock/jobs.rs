@@ -21,12 +21,12 @@ impl LockBuilder {
     /// # let client = cluster.connect().await;
     /// const HOUR: Duration = Duration::from_secs(60 * 60);
     /// let webhook = client.lock("webhook:81").ttl(Duration::from_secs(60));
-    /// let failed: Result<Option<()>, Box<dyn std::error::Error>> =
+    /// let failed: Result<bool, Box<dyn std::error::Error>> =
     ///     webhook.clone().once(HOUR, async |_| Err("no network".into())).await;
     /// assert!(failed.is_err());
     ///
     /// // Failed work does not mark the lock done.
-    /// assert_eq!(webhook.once(HOUR, async |_| Ok::<_, raftlock::Error>(200)).await?, Some(200));
+    /// assert!(webhook.once(HOUR, async |_| Ok::<_, raftlock::Error>(())).await?);
     /// # Ok(()) }
     /// ```
     ///
@@ -34,11 +34,11 @@ impl LockBuilder {
     ///
     /// The same as [`Client::once`](crate::Client::once). Also returns [`Error::InvalidArgument`],
     /// without running `work`, if the request has several lock names or uses `shared` or `permits`.
-    pub async fn once<T, E: From<Error>>(
+    pub async fn once<E: From<Error>>(
         self,
         keep: Duration,
-        work: impl AsyncFnOnce(&LockGuard) -> Result<T, E>,
-    ) -> Result<Option<T>, E> {
+        work: impl AsyncFnOnce(&LockGuard) -> Result<(), E>,
+    ) -> Result<bool, E> {
         limits::keep(keep)?;
         if self.wanted.lock.names.len() > 1 || self.wanted.lock.mode != Mode::Exclusive {
             return Err(
@@ -46,10 +46,10 @@ impl LockBuilder {
             );
         }
 
-        let Ok(guard) = self.marks_done().acquire_job().await? else { return Ok(None) };
-        let output = guard.run_callback(work).await??;
+        let Ok(guard) = self.marks_done().acquire_job().await? else { return Ok(false) };
+        guard.run_callback(work).await??;
         guard.finish_within_lease(keep).await?;
-        Ok(Some(output))
+        Ok(true)
     }
 
     /// Like [`Client::every`](crate::Client::every), but with this builder's options, such as a TTL
@@ -63,18 +63,18 @@ impl LockBuilder {
     /// const MINUTE: Duration = Duration::from_secs(60);
     /// let schedule = raftlock::Schedule::every(15 * MINUTE).min_gap(14 * MINUTE);
     /// let sync = client.lock("sync").ttl(MINUTE);
-    /// assert_eq!(sync.every(schedule, async |_| Ok::<_, raftlock::Error>(200)).await?, Some(200));
+    /// assert!(sync.every(schedule, async |_| Ok::<_, raftlock::Error>(())).await?);
     /// # Ok(()) }
     /// ```
     ///
     /// # Errors
     ///
     /// The same as [`once`](LockBuilder::once).
-    pub async fn every<T, E: From<Error>>(
+    pub async fn every<E: From<Error>>(
         self,
         schedule: impl Into<Schedule>,
-        work: impl AsyncFnOnce(&LockGuard) -> Result<T, E>,
-    ) -> Result<Option<T>, E> {
+        work: impl AsyncFnOnce(&LockGuard) -> Result<(), E>,
+    ) -> Result<bool, E> {
         let run = Arc::new(RunStart::new(
             schedule.into(),
             Duration::ZERO,
@@ -99,13 +99,13 @@ impl LockBuilder {
                          all hosts must fire at the same time; for an interval, run a loop inside lead"
                     );
                 }
-                return Ok(None);
+                return Ok(false);
             }
         };
 
-        let output = guard.run_callback(work).await??;
+        guard.run_callback(work).await??;
         guard.finish_within_lease(run.schedule.keep(run.elapsed())).await?;
-        Ok(Some(output))
+        Ok(true)
     }
 
     /// Acquires a job's lock. If the lock is marked done, emits a `Skipped` event and returns the

@@ -253,21 +253,21 @@ async fn a_lock_that_cannot_be_marked_done_is_released() {
 async fn once_runs_the_work_unless_the_lock_is_marked_done() {
     let (_net, mut server, client) = pair().await;
     let mut stream = open_stream(&mut server, &client).await;
-    let once = |client: Client, output: Result<u32, Error>| {
+    let once = |client: Client, output: Result<(), Error>| {
         tokio::spawn(async move { client.once("k", s(60.0), async |_| output).await })
     };
-    let ran = once(client.clone(), Ok(7));
+    let ran = once(client.clone(), Ok(()));
     stream.open(1).await;
     stream.acquire().await;
     stream.granted(1, 1, 5).await;
     assert_eq!(stream.release().await.keep_ms, 60_000);
     stream.finished(1, 1).await;
-    assert_eq!(ran.await.unwrap().unwrap(), Some(7));
+    assert!(ran.await.unwrap().unwrap());
 
-    let late = once(client.clone(), Ok(8));
+    let late = once(client.clone(), Ok(()));
     stream.acquire().await;
     stream.outcome(1, 2, Outcome::Refused(done_by("me"))).await;
-    assert_eq!(late.await.unwrap().unwrap(), None);
+    assert!(!late.await.unwrap().unwrap());
 
     // Failed work sets no done mark.
     let failed = once(client.clone(), Err(Error::InvalidArgument("a wrong row".into())));
@@ -283,7 +283,7 @@ async fn once_requires_a_single_exclusive_lock() {
     for lock in
         [client.lock("k").shared(), client.lock("k").permits(1, 2), client.lock_all(["a", "b"])]
     {
-        let rejected = lock.once::<(), Error>(s(60.0), async |_| panic!("it must not run")).await;
+        let rejected = lock.once::<Error>(s(60.0), async |_| panic!("it must not run")).await;
         assert!(matches!(rejected, Err(Error::InvalidArgument(_))), "{rejected:?}");
     }
 }
@@ -297,7 +297,7 @@ async fn once_retries_the_done_mark_until_it_is_confirmed_or_the_lease_expires()
         let started = Instant::now();
         let ran =
             tokio::spawn(
-                async move { client.once("k", s(60.0), async |_| Ok::<_, Error>(7)).await },
+                async move { client.once("k", s(60.0), async |_| Ok::<_, Error>(())).await },
             );
         stream.open(1).await;
         stream.acquire().await;
@@ -313,7 +313,7 @@ async fn once_retries_the_done_mark_until_it_is_confirmed_or_the_lease_expires()
             next.resumed(1, &[(1, 5)], &[]).await;
             assert_eq!(next.release().await.keep_ms, 60_000);
             next.finished(1, 1).await;
-            assert_eq!(ran.await.unwrap().unwrap(), Some(7));
+            assert!(ran.await.unwrap().unwrap());
         } else {
             let error = ran.await.unwrap().unwrap_err();
             assert_eq!(

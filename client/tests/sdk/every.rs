@@ -2,6 +2,7 @@
 //! job's lock done, and this *done mark* makes other hosts skip the job until it is due again.
 
 use std::cell::RefCell;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use raftlock::{Error, LockGuard, Schedule};
@@ -35,7 +36,7 @@ async fn a_job_triggered_on_three_hosts_runs_once_per_period() {
         let last = starts.borrow().last().copied();
         sleep_until(last.map_or_else(Instant::now, |last| last + schedule.period())).await;
         let outcomes = join_all(hosts.iter().map(|host| host.every("job", schedule, job))).await;
-        let runs = outcomes.into_iter().filter_map(Result::unwrap).count();
+        let runs = outcomes.into_iter().map(Result::unwrap).filter(|ran| *ran).count();
         assert_eq!((runs, starts.borrow().len()), (1, round));
     }
     cluster.end().await;
@@ -51,7 +52,7 @@ async fn a_job_is_due_based_on_its_last_start_even_if_its_done_mark_has_not_expi
         [("new", 0.0, false, 0), ("due", 3_100.0, true, 0), ("old", 2_000.0, false, 1)]
     {
         client.lock(name).scheduled(hour, s(age)).await.unwrap().finish(hour).await.unwrap();
-        assert_eq!(client.every(name, hour, succeed).await.unwrap().is_some(), runs, "{name}");
+        assert_eq!(client.every(name, hour, succeed).await.unwrap(), runs, "{name}");
         assert_eq!(warnings.count("job skipped"), warned, "{name}");
     }
     let Err(Error::Done(done)) = client.lock("old").scheduled(hour, s(0.0)).await else {
@@ -100,7 +101,7 @@ async fn the_done_mark_lasts_for_the_rest_of_the_minimum_gap_and_a_full_quota_is
     stream.granted(1, 1, 5).await;
     assert_eq!(stream.release().await.keep_ms / 1_000, 42);
     stream.finished(1, 1).await;
-    assert_eq!(ran.await.unwrap().unwrap(), Some(()));
+    assert!(ran.await.unwrap().unwrap());
 
     let rejected = every(client);
     stream.acquire().await;
@@ -114,7 +115,7 @@ async fn an_invalid_schedule_is_rejected_with_the_callers_value() {
     let minute = Schedule::every(s(60.0));
     for (lock, schedule, text) in [
         (client.lock("k"), s(0.5).into(), "got 500ms"),
-        (client.lock("k"), std::time::Duration::MAX.into(), "366 days"),
+        (client.lock("k"), Duration::MAX.into(), "366 days"),
         (client.lock("k"), minute.min_gap(s(60.0)), "got 60s"),
         (client.lock("k"), minute.min_gap(s(0.0)), "got 0ns"),
         (client.lock("k").shared(), minute, "single exclusive"),

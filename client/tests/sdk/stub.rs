@@ -31,9 +31,9 @@ async fn the_stub_grants_denies_and_loses_locks_and_calls_the_event_hook() {
 async fn the_stub_supports_jobs_elections_maximum_hold_times_and_ttls() {
     let stub = Stub::new();
     let client = stub.client();
-    let work = async |_: &LockGuard| Ok::<_, Error>(7);
-    assert_eq!(client.once("job", s(60.0), work).await.unwrap(), Some(7));
-    assert_eq!(client.every("job", s(60.0), work).await.unwrap(), Some(7));
+    let work = async |_: &LockGuard| Ok::<_, Error>(());
+    assert!(client.once("job", s(60.0), work).await.unwrap());
+    assert!(client.every("job", s(60.0), work).await.unwrap());
     let term = async |guard: &LockGuard| {
         if guard.token().get() == 3 {
             stub.lose("leader");

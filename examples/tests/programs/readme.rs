@@ -45,7 +45,7 @@ async fn follow(client: &Client, route: watch::Sender<Option<String>>) {
 }
 
 #[rustfmt::skip]
-async fn report(client: &Client, send_report: impl AsyncFn(FencingToken) -> Outcome<u32>) -> Outcome<Option<u32>> {
+async fn report(client: &Client, send_report: impl AsyncFn(FencingToken) -> Outcome<()>) -> Outcome<bool> {
     let sent = client
         .once("report:2026-12-17", 2 * DAY, async |turn| {
             send_report(turn.token()).await
@@ -153,7 +153,7 @@ async fn the_next_candidate_leads_when_the_leader_is_gone() {
 async fn a_report_is_sent_once() {
     let cluster = Cluster::start(1).await;
     let client = Client::connect(cluster.endpoints()).await.expect("it responds");
-    assert_eq!(report(&client, async |_| Ok(7)).await.expect("sent"), Some(7));
-    assert_eq!(report(&client, async |_| Ok(8)).await.expect("it was sent"), None);
+    assert!(report(&client, async |_| Ok(())).await.expect("sent"));
+    assert!(!report(&client, async |_| Ok(())).await.expect("it was sent"));
     cluster.end().await;
 }

@@ -215,17 +215,17 @@ impl Driver {
                 .with_lock(work)
                 .await
                 .unwrap_or_else(|error| Err(error.into()))
-                .map(Some),
+                .map(|()| true),
             "lead" => {
-                request.lock.lead(work).await.unwrap_or_else(|error| Err(error.into())).map(Some)
+                request.lock.lead(work).await.unwrap_or_else(|error| Err(error.into())).map(|()| true)
             }
             "once" => request.lock.once(request.keep, work).await,
             _ => request.lock.every(request.schedule, work).await,
         };
         Ok(match outcome {
-            Ok(Some(())) => "ran".into(),
-            Ok(None) if kind == "once" => "done".into(),
-            Ok(None) => format!("done {}", self.last_run(name).await?.as_millis()),
+            Ok(true) => "ran".into(),
+            Ok(false) if kind == "once" => "done".into(),
+            Ok(false) => format!("done {}", self.last_run(name).await?.as_millis()),
             Err(JobError::Failed) => "failed".into(),
             Err(JobError::Lock(Error::Lost(LostReason::ClientClosed) | Error::Closed)) => {
                 "cancelled".into()

@@ -302,11 +302,16 @@ impl App {
         let (name, client) = (self.some_lock(), self.shared.client.clone());
         let keep = Duration::from_millis(self.rng.u64(KEEP_MS));
         let mut managed = ManagedWork::new(self, &name);
-        let work = async |turn: &LockGuard| Ok::<_, Error>(managed.run(turn).await);
+        let mut hold = None;
+        let work = async |turn: &LockGuard| {
+            hold = Some(managed.run(turn).await);
+            Ok::<_, Error>(())
+        };
         let done = client.once(&name, keep, work).await;
         let ask = managed.end().await;
         match done {
-            Ok(Some(hold)) => {
+            Ok(true) => {
+                let hold = hold.expect("the work ran");
                 self.report(ClientReport::Finished { hold, keep: keep.as_nanos() as u64 });
                 if self.shared.args.ends {
                     // Killing the process here tests that `once` marks the lock done before
@@ -314,7 +319,7 @@ impl App {
                     let _ = kill_process(getpid(), Signal::KILL);
                 }
             }
-            Ok(None) => self.count("work found done"),
+            Ok(false) => self.count("work found done"),
             Err(error) => self.not_granted(&error, ask),
         }
     }

@@ -324,20 +324,21 @@ impl Process {
             Duration::from_millis(self.rng.u64(if is_unlucky { LONG_KEEP_MS } else { KEEP_MS }));
         let managed_work = self.managed_work(&name);
         let (work, blackout) = (managed_work.clone(), self.shared.blackout.clone());
+        let mut hold = None;
         // `Err(None)` means that the job failed, and `Err(Some(_))` is an SDK error.
         let done: Result<_, Option<Error>> = self
             .client
-            .once(&name, keep, async move |turn| {
-                let hold = work.run(turn).await;
+            .once(&name, keep, async |turn| {
+                hold = Some(work.run(turn).await);
                 blackout.fetch_or(is_unlucky, Ordering::Relaxed);
-                if fails { Err(None) } else { Ok(hold) }
+                if fails { Err(None) } else { Ok(()) }
             })
             .await;
         let asked = managed_work.is_over();
         match done {
-            Ok(Some(hold)) => {
+            Ok(true) => {
                 self.shared.count("work done once");
-                self.shared.history.finished(hold, keep);
+                self.shared.history.finished(hold.expect("the work ran"), keep);
                 if is_unlucky {
                     self.shared.count("work marked done after a power cut of all servers");
                 }
@@ -345,7 +346,7 @@ impl Process {
                     self.exit().await;
                 }
             }
-            Ok(None) => self.shared.count("work found done"),
+            Ok(false) => self.shared.count("work found done"),
             Err(None) => self.shared.count("work that failed"),
             Err(Some(error)) => drop(self.not_granted(&[name], &error, asked)),
         }
