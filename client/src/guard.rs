@@ -17,6 +17,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
+use crate::enclosing::Block;
 use crate::error::{Error, LostReason};
 use crate::guard::work::Work;
 use crate::info::{FencingToken, Revocation};
@@ -26,7 +27,6 @@ use crate::net::transport::{Query, QueryResponse};
 use crate::session::hold::HoldEvent;
 use crate::session::lease::GuardCell;
 use crate::session::tickets::CallId;
-use crate::sigterm;
 
 /// The state of a [`LockGuard`].
 ///
@@ -304,7 +304,7 @@ impl LockGuard {
         // Declared first, so that it is dropped after `work`.
         let mut running = self.begin_work()?;
         let mut lost = pin!(self.lost());
-        let mut work = pin!(sigterm::under_lock(work));
+        let mut work = pin!(Block::new(self.handle.clone(), self.cell.clone()).enclose(work));
 
         let output = poll_fn(|cx| {
             // Check the clock instead of relying on `lost`. After a process pause, a timer in

@@ -44,7 +44,8 @@
 //! - **Release**: call [`LockGuard::release`] or drop the guard, on any thread. The client retries
 //!   the release until the cluster confirms it or the lease expires.
 //! - **Not reentrant**: acquiring a lock that this client already holds waits like any other
-//!   request. A shared lock cannot be upgraded to an exclusive one.
+//!   request. Inside the work that holds it, that is an error, unless you set a wait timeout. A
+//!   shared lock cannot be upgraded to an exclusive one.
 //! - **Hold time**: the TTL does not limit how long a live process holds a lock.
 //!   [`LockBuilder::max_hold`] does.
 //! - **Observability**: the client logs through `tracing`, and reports lock events to
@@ -72,6 +73,7 @@
 
 mod builder;
 mod client;
+mod enclosing;
 mod error;
 mod events;
 mod guard;

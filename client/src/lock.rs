@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 use tracing::field::Empty;
 
+use crate::enclosing;
 use crate::error::{Error, LostReason};
 use crate::guard::{GuardState, LockGuard};
 use crate::info::Mode;
@@ -59,8 +60,9 @@ use stop::unless_stopped;
 /// - [`Error::Unavailable`] if no server responds within the wait timeout or the connect timeout.
 /// - [`Error::Lost`] if the lock was granted, but the future was not polled again until both the
 ///   lease and the wait timeout had expired.
-/// - [`Error::InvalidArgument`], [`Error::QueueFull`], [`Error::LimitReached`] or
-///   [`Error::Closed`].
+/// - [`Error::InvalidArgument`] for an invalid option, or if there is no wait timeout and the
+///   caller is itself work that runs under this lock.
+/// - [`Error::QueueFull`], [`Error::LimitReached`] or [`Error::Closed`].
 ///
 /// # Cancel safety
 ///
@@ -418,6 +420,9 @@ impl LockBuilder {
         let acquiring = async move {
             // Borrow the request, because moving it would store a second copy in the future.
             let wanted = wanted.as_mut().map_err(|error| error.clone())?;
+            if wanted.wait.is_none() {
+                enclosing::check_not_held(&handle, &wanted.lock)?;
+            }
             let wait_end = wanted.wait.map(|wait| Instant::now() + wait);
 
             loop {

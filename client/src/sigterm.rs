@@ -4,6 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use tokio_util::sync::CancellationToken;
 
+use crate::enclosing;
 use crate::error::Error;
 
 /// A second signal within this time is ignored as a duplicate, because tools that stop a process
@@ -13,22 +14,8 @@ const DUPLICATE_SIGNAL_WINDOW: std::time::Duration = std::time::Duration::from_s
 
 static STOP: OnceLock<Result<CancellationToken, Error>> = OnceLock::new();
 
-tokio::task_local! {
-    static UNDER_LOCK: ();
-}
-
 pub(crate) fn is_handled() -> bool {
     STOP.get().is_some()
-}
-
-/// Marks `work` as running under a lock. After SIGTERM, the process waits for such work
-/// to complete.
-pub(crate) fn under_lock<F: Future>(work: F) -> impl Future<Output = F::Output> {
-    UNDER_LOCK.scope((), work)
-}
-
-pub(crate) fn blocking_under_lock<T>(work: impl FnOnce() -> T) -> T {
-    UNDER_LOCK.sync_scope((), work)
 }
 
 /// Returns the SIGTERM cancellation token if the caller is running under a lock. No locks are
@@ -36,7 +23,7 @@ pub(crate) fn blocking_under_lock<T>(work: impl FnOnce() -> T) -> T {
 /// holding the outer lock.
 pub(crate) fn stop_of_inner_wait() -> Option<CancellationToken> {
     let stop = STOP.get()?.as_ref().ok()?;
-    UNDER_LOCK.try_with(|()| stop.clone()).ok()
+    enclosing::is_in_block().then(|| stop.clone())
 }
 
 /// Enables graceful shutdown on SIGTERM, which systemd and Kubernetes send to stop or update a

@@ -9,8 +9,8 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use super::LockGuard;
+use crate::enclosing::Block;
 use crate::error::Error;
-use crate::sigterm;
 
 impl LockGuard {
     /// Runs blocking `work` on tokio's blocking pool, or on a new thread if there is no tokio
@@ -52,6 +52,7 @@ impl LockGuard {
     ) -> Result<T, Error> {
         let waiting = async {
             let mut running = self.begin_work()?;
+            let handle = self.handle.clone();
             let cell = self.cell.clone();
             let stop = self.cancellation_token();
             let _stops_on_drop = stop.clone().drop_guard();
@@ -65,7 +66,7 @@ impl LockGuard {
                 if stop.is_cancelled() {
                     return Err(Error::Stopped);
                 }
-                let output = sigterm::blocking_under_lock(|| span.in_scope(|| work(stop)));
+                let output = Block::new(handle, cell).enclose_blocking(|| span.in_scope(|| work(stop)));
                 running.complete().map(|()| output)
             };
 

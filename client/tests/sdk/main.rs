@@ -13,6 +13,7 @@ mod failover;
 mod guard;
 mod idle_sessions;
 mod max_hold;
+mod nesting;
 mod network;
 mod reads;
 mod replacement;

@@ -206,7 +206,7 @@ fn each_server_layer_uses_only_lower_layers() {
 
 #[test]
 fn each_sdk_layer_uses_only_lower_layers() {
-    let api = "stub locker builder client watch lock guard sigterm";
+    let api = "stub locker builder client watch lock guard sigterm enclosing";
     assert_layers(
         "client/src",
         &format!("{api} keeper events session net error info schedule system"),
