@@ -10,15 +10,17 @@ use std::fmt;
 use std::future::Future;
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::{Arc, Once};
+use std::sync::{Arc, Once, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::future::Either;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use crate::enclosing::Block;
 use crate::error::{Error, LostReason};
+use crate::guard::run_blocking::BlockingThreads;
 use crate::guard::work::Work;
 use crate::info::{FencingToken, Revocation};
 use crate::keeper::limits;
@@ -97,11 +99,13 @@ pub struct LockGuard {
     handle: KeeperHandle,
     /// Hands the lock to the watchdog when its loss signal is first used.
     watched: Once,
+    /// Created by the first [`run_blocking`](LockGuard::run_blocking).
+    threads: OnceLock<Arc<BlockingThreads>>,
 }
 
 impl LockGuard {
     pub(crate) fn new(cell: Arc<GuardCell>, request: CallId, handle: KeeperHandle) -> LockGuard {
-        LockGuard { cell, request, handle, watched: Once::new() }
+        LockGuard { cell, request, handle, watched: Once::new(), threads: OnceLock::new() }
     }
 
     /// Marks this guard as protecting work that is aborted when the lock is lost. Aborting does not
@@ -563,7 +567,9 @@ impl LockGuard {
         }
     }
 
-    /// Releases the lock and waits for the cluster to confirm.
+    /// Releases the lock and waits for the cluster to confirm. If a
+    /// [`run_blocking`](LockGuard::run_blocking) thread is still running, this fires its
+    /// cancellation token, and releases the lock when the thread has returned.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -587,7 +593,14 @@ impl LockGuard {
     ///
     /// The release is sent when you call this method, not when the future is polled. Dropping the
     /// future only stops waiting for the confirmation.
-    pub fn release(self) -> impl Future<Output = Result<(), Error>> + Send {
+    pub fn release(mut self) -> impl Future<Output = Result<(), Error>> + Send {
+        match self.threads.take() {
+            None => Either::Left(self.release_now()),
+            Some(threads) => Either::Right(threads.release_after(self)),
+        }
+    }
+
+    fn release_now(self) -> impl Future<Output = Result<(), Error>> + Send {
         self.end(HoldEvent::Release, Duration::ZERO, None)
     }
 

@@ -2,8 +2,9 @@
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
 
+use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -11,12 +12,12 @@ use tokio_util::sync::CancellationToken;
 use super::LockGuard;
 use crate::enclosing::Block;
 use crate::error::Error;
+use crate::session::hold::HoldEvent;
 
 impl LockGuard {
     /// Runs blocking `work` on tokio's blocking pool, or on a new thread if there is no tokio
-    /// runtime. The lock stays held until `work` returns, even if the guard is dropped, the client
-    /// is closed, or `main` returns. Only an explicit release, a done mark or a loss ends the
-    /// hold sooner.
+    /// runtime. The lock stays held until `work` returns, even if the guard is released or dropped,
+    /// the client is closed, or `main` returns. Only a done mark or a loss ends the hold sooner.
     ///
     /// A thread cannot be aborted, so `work` must check its cancellation token between steps. The
     /// token fires when the lock is lost, the client is closed, or this future is dropped. A panic
@@ -39,8 +40,8 @@ impl LockGuard {
     /// # Errors
     ///
     /// [`Error::Lost`] as soon as the lock is lost or the client is closed. The thread may still be
-    /// running, so drop the guard instead of releasing it. [`Error::System`] if the thread cannot
-    /// be started, or [`Error::Stopped`] if the runtime shuts down before `work` starts.
+    /// running. [`Error::System`] if the thread cannot be started, or [`Error::Stopped`] if the
+    /// runtime shuts down before `work` starts.
     ///
     /// # Cancel safety
     ///
@@ -52,15 +53,17 @@ impl LockGuard {
     ) -> Result<T, Error> {
         let waiting = async {
             let mut running = self.begin_work()?;
+            let threads = self.threads.get_or_init(Arc::default).clone();
             let handle = self.handle.clone();
             let cell = self.cell.clone();
             let stop = self.cancellation_token();
             let _stops_on_drop = stop.clone().drop_guard();
             let span = tracing::Span::current();
 
-            // Owns `running`, so that the work has ended before the caller gets its output and
-            // releases the lock.
+            // Owns `running` and `threads`, so that the work has ended before the caller gets its
+            // output and releases the lock.
             let run = move || {
+                let _threads = threads;
                 // A busy pool can start this after a loss or a cancellation.
                 cell.check()?;
                 if stop.is_cancelled() {
@@ -77,6 +80,39 @@ impl LockGuard {
         };
 
         self.run(waiting).await?
+    }
+}
+
+/// Shared by a guard and its `run_blocking` threads. The last of them to drop it sends the release,
+/// if one was requested.
+#[derive(Default)]
+pub(super) struct BlockingThreads {
+    release: Mutex<Option<(LockGuard, oneshot::Sender<Releasing>)>>,
+}
+
+type Releasing = BoxFuture<'static, Result<(), Error>>;
+
+impl BlockingThreads {
+    pub(super) fn release_after(
+        self: Arc<Self>,
+        guard: LockGuard,
+    ) -> impl Future<Output = Result<(), Error>> + Send {
+        // A thread may be waiting for other work, which stops only when signaled.
+        guard.cell.apply(HoldEvent::CallbackCanceled);
+
+        let (sender, releasing) = oneshot::channel();
+        *self.release.lock().unwrap_or_else(PoisonError::into_inner) = Some((guard, sender));
+        async { releasing.await.expect("`drop` uses the sender").await }
+    }
+}
+
+impl Drop for BlockingThreads {
+    fn drop(&mut self) {
+        let release = self.release.get_mut().unwrap_or_else(PoisonError::into_inner);
+        if let Some((guard, sender)) = release.take() {
+            // An error only means that nobody awaits the confirmation.
+            let _ = sender.send(Box::pin(guard.release_now()));
+        }
     }
 }
 

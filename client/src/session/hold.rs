@@ -23,8 +23,8 @@ pub(crate) enum HoldEvent {
     StopObserved,
     /// The callback of `with_lock` or `lead` has returned, and gives up the guard.
     CallbackReturned,
-    /// A callback was dropped or has panicked, so nothing else will tell the work that it started
-    /// to stop.
+    /// A callback was dropped or has panicked, or a release is waiting for a thread. Nothing else
+    /// will tell the remaining work to stop.
     CallbackCanceled,
     GuardDropped,
     Release,

@@ -115,3 +115,26 @@ fn a_pool_that_cannot_start_a_thread_causes_an_error_and_keeps_no_lock() {
         },
     );
 }
+
+#[tokio::test]
+async fn a_release_stops_the_thread_and_waits_for_it() {
+    let stub = Stub::new();
+    let guard = stub.client().lock("k").await.unwrap();
+    let (own_thread, own_work) = (guard.cancellation_token(), guard.begin_work().unwrap());
+    let ((began, has_begun), (finish, may_finish)) = (oneshot::channel(), mpsc::channel::<()>());
+    let running = guard.run_blocking(move |stop| (began.send(stop), may_finish.recv()));
+    let stop = tokio::select! {
+        _ = running => panic!("the thread is blocked"),
+        stop = has_begun => stop.unwrap(),
+    };
+
+    let mut releasing = Box::pin(guard.release());
+    assert!(stop.is_cancelled() && own_thread.is_cancelled());
+    assert!(!stub.client().get("k").await.unwrap().is_free());
+    assert!((&mut releasing).now_or_never().is_none());
+
+    drop(finish);
+    soon("the release completes", releasing).await.unwrap();
+    assert!(!stub.is_held("k"), "a thread of `begin_work` does not delay a release");
+    drop(own_work);
+}
