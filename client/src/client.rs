@@ -22,6 +22,7 @@ use crate::keeper::{Keeper, KeeperCommand, KeeperHandle};
 use crate::lock::LockBuilder;
 use crate::net::transport::{Query, QueryResponse};
 use crate::schedule::Schedule;
+use crate::system::caller::Caller;
 use crate::system::environment::{self, Executor};
 use crate::system::log::Log;
 use crate::watch::Watch;
@@ -497,19 +498,20 @@ impl Client {
     ///
     /// **Closing does not drain.** Async work under a lock is dropped the next time that its task
     /// is polled, so await your work first. A lock is renewed while a thread, or a future that is
-    /// no longer polled, still uses it. Other locks are released immediately.
+    /// no longer polled, still uses it. Any other lock is no longer renewed, and stays held until
+    /// its guard is released or dropped, or its lease expires.
     ///
-    /// Waits up to 5 s for the work and the releases. A lock whose release is not confirmed is
-    /// freed when its lease expires. Then waits up to 1 s for queued log lines, and for the
-    /// [event hook](crate::ClientBuilder::on_event).
+    /// Waits up to 5 s for the work and the releases, but not for a guard that the calling task
+    /// acquired or that has no automatic renewal. Once all locks are released, waits up to 1 s for
+    /// queued log lines, and for the [event hook](crate::ClientBuilder::on_event).
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let cluster = raftlock_testing::Cluster::start(1).await;
     /// # let client = cluster.connect().await;
     /// let guard = client.lock("payment:42").await?;
-    /// client.clone().close().await;
-    /// assert!(!guard.is_held());
+    /// drop(guard);
+    /// client.clone().close().await; // waits for the release
     /// assert!(matches!(client.get("payment:42").await, Err(raftlock::Error::Closed)));
     /// # Ok(()) }
     /// ```
@@ -523,7 +525,7 @@ impl Client {
             if let Some(hook) = &self.handle.shared.hook {
                 hook.detach_if_current();
             }
-            self.handle.send(KeeperCommand::Close { done });
+            self.handle.send(KeeperCommand::Close { caller: Caller::current(), done });
             // An error means that the keeper has already exited.
             let _ = closed.await;
         }

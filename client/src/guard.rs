@@ -29,6 +29,7 @@ use crate::net::transport::{Query, QueryResponse};
 use crate::session::hold::HoldEvent;
 use crate::session::lease::GuardCell;
 use crate::session::tickets::CallId;
+use crate::system::caller::Caller;
 
 /// The state of a [`LockGuard`].
 ///
@@ -105,6 +106,7 @@ pub struct LockGuard {
 
 impl LockGuard {
     pub(crate) fn new(cell: Arc<GuardCell>, request: CallId, handle: KeeperHandle) -> LockGuard {
+        cell.acquirer.get_or_init(Caller::current);
         LockGuard { cell, request, handle, watched: Once::new(), threads: OnceLock::new() }
     }
 
@@ -118,6 +120,14 @@ impl LockGuard {
     pub fn for_aborted_work(self) -> LockGuard {
         self.cell.apply(HoldEvent::Scoped);
         self
+    }
+
+    /// Keeps [`Client::close`](crate::Client::close) from waiting for this guard's release.
+    ///
+    /// For the Python package; not part of the stable API.
+    #[doc(hidden)]
+    pub fn exempt_from_close_wait(&self) {
+        self.cell.exempt_from_close_wait();
     }
 
     /// Returns the lock name, or the first name if the guard holds several locks.
@@ -457,6 +467,7 @@ impl LockGuard {
     /// another client can acquire the lock.
     #[doc(hidden)]
     pub fn expire(&self, reason: &str) {
+        self.exempt_from_close_wait();
         let why = Revocation { by: self.handle.shared.owner.clone(), reason: reason.to_owned() };
         self.handle.send(KeeperCommand::Expire { guard: self.request, why });
     }

@@ -446,6 +446,11 @@ impl LockBuilder {
                 }
 
                 let guard = LockGuard::new(cell.clone(), request, handle.clone());
+                if wanted.kind == LeaseUse::Manual {
+                    // Applications leave such locks to expire on purpose.
+                    guard.exempt_from_close_wait();
+                }
+
                 // The lock may already be lost if the caller polls late, after a blocked runtime or
                 // a suspended machine.
                 match cell.check() {

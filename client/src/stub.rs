@@ -22,7 +22,7 @@ use crate::keeper::{AcquireRequest, Acquired, CLOSE_LIMIT, HoldUpdate, KeeperCom
 use crate::locker::{Locker, LockerFuture};
 use crate::net::transport::{Query, QueryResponse};
 use crate::session::LeaseUse;
-use crate::session::hold::HoldEvent;
+use crate::session::hold::{CLOSING, HoldEvent};
 use crate::session::lease::{BootTime, GuardCell, LeaseCell};
 use crate::session::tickets::CallId;
 use crate::system::environment::LeaseClock;
@@ -165,15 +165,16 @@ fn locked(state: &Mutex<StubState>) -> MutexGuard<'_, StubState> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Runs until the client is closed and its work has ended, or until it and all guards are dropped.
+/// Runs until the client is closed and its locks are gone, or until it and all guards are dropped.
 async fn run(state: Arc<Mutex<StubState>>, mut commands: mpsc::UnboundedReceiver<KeeperCommand>) {
     let mut is_closing = false;
     let mut closers = Vec::new();
-    while !is_closing || !locked(&state).close() {
+    while !is_closing || !locked(&state).holds.is_empty() {
         let is_holding = !locked(&state).holds.is_empty();
         tokio::select! {
             command = commands.recv() => match command {
-                Some(KeeperCommand::Close { done }) => {
+                Some(KeeperCommand::Close { caller, done }) => {
+                    locked(&state).holds.values().for_each(|hold| hold.cell.on_close(Some(caller)));
                     is_closing = true;
                     closers.push((done, Instant::now()));
                 }
@@ -185,7 +186,8 @@ async fn run(state: Arc<Mutex<StubState>>, mut commands: mpsc::UnboundedReceiver
         }
 
         locked(&state).renew();
-        closers.retain(|(_, since)| since.elapsed() < CLOSE_LIMIT);
+        let has_only_exempt_guards = locked(&state).has_only_exempt_guards();
+        closers.retain(|(_, since)| since.elapsed() < CLOSE_LIMIT && !has_only_exempt_guards);
     }
 
     drop(commands);
@@ -303,7 +305,7 @@ impl StubState {
 
     fn renew(&mut self) {
         let now = self.now();
-        for hold in self.holds.values().filter(|hold| hold.kind != LeaseUse::Manual) {
+        for hold in self.holds.values().filter(|hold| hold.is_renewed()) {
             hold.cell.lease.set(now.plus(hold.ttl));
         }
         self.end_holds(|cell| {
@@ -335,9 +337,15 @@ impl StubState {
         );
     }
 
-    /// Ends the holds that no work needs. Returns whether all have ended.
-    fn close(&mut self) -> bool {
-        self.end_holds(|cell| cell.apply(HoldEvent::Close).1.action.is_some());
-        self.holds.is_empty()
+    fn has_only_exempt_guards(&self) -> bool {
+        !self.holds.is_empty() && self.holds.values().all(|hold| !hold.cell.delays_close())
+    }
+}
+
+impl StubHold {
+    fn is_renewed(&self) -> bool {
+        let state = self.cell.hold();
+        let is_left_to_expire = state.is(CLOSING) && state.is_bare_guard();
+        self.kind != LeaseUse::Manual && !is_left_to_expire
     }
 }

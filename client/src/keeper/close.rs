@@ -1,9 +1,9 @@
 //! Shuts down the keeper (the client's background thread): closes its sessions and delivers its
 //! last events.
 //!
-//! Every holder is told to stop, but a lock is kept and renewed while work is running under it.
-//! Closing a session would free all of its locks, so a session with such a lock stays open, and its
-//! other locks are released individually.
+//! Every holder is told to stop, and releases its own lock. A lock is renewed while work is running
+//! under it, and otherwise expires unless it is released. Closing a session would free all of its
+//! locks, so a session stays open until the last of them is gone.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,15 +11,16 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::{Keeper, Slot};
+use super::{CallId, Keeper, Slot};
 use crate::error::{Error, LostReason};
 use crate::session::ClientSession;
-use crate::session::hold::{HoldAction, HoldEvent};
+use crate::session::hold::HoldEvent;
 use crate::session::lease::Now;
+use crate::system::caller::Caller;
 use crate::system::exit::EndStage;
 
 /// How long `Client::close` waits, and how long the keeper waits for the cluster's responses once
-/// all work has ended.
+/// no lock is held.
 pub(crate) const CLOSE_LIMIT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
@@ -27,7 +28,9 @@ pub(super) struct Closing {
     /// Dropping these senders lets the pending `Client::close` calls return.
     callers: Vec<oneshot::Sender<()>>,
     callers_until: Option<Instant>,
-    /// Set once all work has ended. The keeper exits when all sessions are closed, or at
+    /// The locks that are no longer renewed.
+    expiring: BTreeSet<CallId>,
+    /// Set once no lock is held. The keeper exits when all sessions are closed, or at
     /// this deadline.
     until: Option<Instant>,
 }
@@ -41,7 +44,8 @@ impl Closing {
 impl Keeper {
     /// Starts closing the client. Waiting callers get an error immediately, and guards report their
     /// locks as lost before the cluster frees them.
-    pub(super) fn close(&mut self, done: Option<oneshot::Sender<()>>) {
+    pub(super) fn close(&mut self, call: Option<(Caller, oneshot::Sender<()>)>) {
+        let (caller, done) = call.unzip();
         let now = self.now();
         let closing = self.closing.get_or_insert_default();
         closing.callers.extend(done);
@@ -54,16 +58,20 @@ impl Keeper {
         self.sessions.wake_all();
         self.end_overdue_holds(now);
 
+        for (_, cell) in self.calls.values().filter_map(|call| call.state.hold()) {
+            cell.on_close(caller);
+        }
+
         self.end_calls();
         self.shared = Default::default();
         self.continue_closing(now);
     }
 
-    /// While the client is closing, gives up the locks and sessions that no work needs anymore.
+    /// While the client is closing, closes the sessions that hold no locks.
     pub(super) fn continue_closing(&mut self, now: Now) {
         let Some(closing) = &self.closing else { return };
         if closing.until.is_none() {
-            let in_use = self.release_unused_locks(now);
+            let in_use = self.stop_renewing_bare_guards();
             self.sessions.wake_all();
             for slot in self.sessions.awake().into_iter().filter(|slot| !in_use.contains(slot)) {
                 self.session(slot).close();
@@ -87,42 +95,52 @@ impl Keeper {
         }
     }
 
-    /// Returns the sessions that still have a lock in use.
-    fn release_unused_locks(&mut self, now: Now) -> BTreeSet<Slot> {
+    /// Lets each lock under which no work is running expire with its current lease. Returns the
+    /// sessions that hold locks.
+    fn stop_renewing_bare_guards(&mut self) -> BTreeSet<Slot> {
         let mut in_use = BTreeSet::new();
-        let mut unused = Vec::new();
+        let mut renewed = BTreeSet::new();
         for request in self.calls_that(|state| state.hold().is_some()) {
-            let state = &self.calls[&request].state;
-            let (slot, cell) = state.hold().expect("only holds were selected");
-            let (_, effects) = cell.apply(HoldEvent::Close);
-            match effects.action {
-                // Work is running, or the hold's action is on the way to the keeper.
-                None => _ = in_use.insert(slot),
-                Some(HoldAction::Release) => {
-                    self.report_end(cell, LostReason::Released, None);
-                    self.remove_call(request);
-                    unused.push((slot, request));
-                }
-                Some(action) => self.end_hold(now, request, action, Duration::ZERO, None),
+            let (slot, cell) = self.calls[&request].state.hold().expect("only holds were selected");
+            in_use.insert(slot);
+            if !cell.hold().is_bare_guard() {
+                renewed.insert(slot);
+            } else if self.closing.as_mut().is_some_and(|closing| closing.expiring.insert(request)) {
+                self.end_with_lease(slot, request);
             }
         }
 
-        // Closing a session frees its locks, so only the sessions that stay open need releases.
-        let mut open: BTreeSet<Slot> = unused.iter().map(|(slot, _)| *slot).collect();
-        open.retain(|&slot| in_use.contains(&slot) || self.session(slot).must_stay_open());
-        for (slot, request) in unused.into_iter().filter(|(slot, _)| open.contains(slot)) {
-            self.abandon(slot, request);
+        for &slot in in_use.difference(&renewed) {
+            self.session(slot).stop_renewing();
         }
         in_use
     }
 
-    /// Lets `Client::close` return at its time limit, although work is still running.
+    /// Whether the close has ended this lock's renewals.
+    pub(super) fn is_expiring(&self, request: CallId) -> bool {
+        self.closing.as_ref().is_some_and(|closing| closing.expiring.contains(&request))
+    }
+
+    /// Lets `Client::close` return although locks are held: at its time limit, or when it has
+    /// nothing left to wait for.
     pub(super) fn stop_waiting_for_close(&mut self) {
-        if let Some(closing) = &mut self.closing
-            && closing.callers_until.take_if(|until| *until <= Instant::now()).is_some()
+        let Some(until) = self.closing.as_ref().and_then(|closing| closing.callers_until) else {
+            return;
+        };
+        if (until <= Instant::now() || self.has_only_exempt_guards())
+            && let Some(closing) = &mut self.closing
         {
+            closing.callers_until = None;
             closing.callers.clear();
         }
+    }
+
+    /// Whether locks are held, `close` waits for none of them, and all others are released.
+    fn has_only_exempt_guards(&self) -> bool {
+        let mut holds = self.calls.values().filter_map(|call| call.state.hold()).peekable();
+        holds.peek().is_some()
+            && holds.all(|(_, cell)| !cell.delays_close())
+            && !self.has_pending_releases()
     }
 
     /// Drops the keeper, and lets `Client::close` return once the event hook and the log have

@@ -23,6 +23,7 @@ use crate::session::LeaseUse;
 use crate::session::hold::{CLOSING, HoldAction, HoldEvent};
 use crate::session::lease::{GuardCell, LeaseTerms};
 use crate::session::tickets::CallId;
+use crate::system::caller::Caller;
 use crate::system::environment::LeaseClock;
 use crate::system::process::ProcessId;
 
@@ -65,7 +66,7 @@ pub(crate) enum KeeperCommand {
         guard: CallId,
         why: Revocation,
     },
-    // Wakes the keeper of a closing client, which keeps a lock only while work is running under it.
+    // Wakes the keeper of a closing client, which renews a lock only while work runs under it.
     WorkEnded,
     // Reports that `once` or `every` skipped its work, because the lock was marked done.
     Skipped {
@@ -85,6 +86,7 @@ pub(crate) enum KeeperCommand {
     },
     // `done` is dropped when `Client::close` may return.
     Close {
+        caller: Caller,
         done: oneshot::Sender<()>,
     },
 }

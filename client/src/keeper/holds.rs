@@ -146,7 +146,9 @@ impl Keeper {
     /// Reports the loss of a single lock whose session is still alive.
     pub(super) fn lose_lock(&mut self, request: CallId, reason: LostReason) {
         if let Some((_, cell)) = self.live_hold(request) {
-            self.report_end(cell, reason, None);
+            // A close ends a lock's renewals by the same means as a revocation.
+            let is_expired = self.is_expiring(request) && cell.revocation().is_none();
+            self.report_end(cell, if is_expired { LostReason::Expired } else { reason }, None);
         }
         self.respond(request, Err(reason.into()));
     }
@@ -154,6 +156,9 @@ impl Keeper {
     /// Explains why a lease was not renewed, using the session's state and each server's
     /// last error.
     pub(super) fn why_expired(&self, session: Option<&ClientSession>) -> String {
+        if self.closing.is_some() {
+            return "the client was closed".to_owned();
+        }
         if let Some(why) = session.and_then(ClientSession::why_no_renewal_was_sent) {
             return why.to_owned();
         }

@@ -374,11 +374,17 @@ impl Keeper {
     /// is still in use.
     pub(super) fn expire(&mut self, guard: CallId, why: Revocation) {
         if let Some((slot, _)) = self.live_hold(guard)
-            && let Some(ticket) = self.session(slot).tickets.ticket(guard)
-            && let Some((request, ends)) = self.session(slot).on_revoked(ticket)
+            && let Some(ends) = self.end_with_lease(slot, guard)
         {
-            self.on_revoked(request, ends, why);
+            self.on_revoked(guard, ends, why);
         }
+    }
+
+    /// Keeps the session's renewals from extending one lock. Returns the holder's deadline.
+    pub(super) fn end_with_lease(&mut self, slot: Slot, guard: CallId) -> Option<BootTime> {
+        let session = self.session(slot);
+        let ticket = session.tickets.ticket(guard)?;
+        session.on_revoked(ticket).map(|(_, ends)| ends)
     }
 
     /// Marks a held lock as revoked. The lock expires at `ends`, regardless of later renewals.

@@ -34,7 +34,7 @@ impl ClientSession {
         if let HoldLimit::At(until) = self.hold_limit { Some(until) } else { None }
     }
 
-    /// Leaves the lease to expire, because the maximum hold time has passed.
+    /// Leaves the lease to expire, after the maximum hold time or a close.
     pub(crate) fn stop_renewing(&mut self) {
         self.hold_limit = HoldLimit::Passed;
     }

@@ -33,7 +33,7 @@ pub(crate) enum HoldEvent {
     Lost(LostReason),
     /// The keeper stopped renewing at the maximum hold time.
     Overdue,
-    /// The client is closing. The keeper repeats this event until the hold has ended.
+    /// The client is closing. The holder must stop, and still gives up the lock itself.
     Close,
     /// The keeper knows the outcome: `Released`, or the cause of a loss.
     Settled(LostReason),
@@ -112,6 +112,12 @@ impl HoldState {
             .or(self.is(CALLBACK_CANCELED).then_some(Released))
     }
 
+    /// Whether the application has the guard, and the client knows of no work under it. A callback
+    /// counts as work even after it has returned, because a done mark may follow.
+    pub(crate) fn is_bare_guard(self) -> bool {
+        self.running == 0 && !self.is(SCOPED | ACTED)
+    }
+
     pub(crate) fn apply(&mut self, event: HoldEvent) -> HoldEffects {
         let before = *self;
         let mut action = None;
@@ -161,12 +167,7 @@ impl HoldState {
                 // The cluster applies a lock delay only when the lease expires.
                 action = self.is(HAS_LOCK_DELAY).then_some(HoldAction::LetExpire);
             }
-            HoldEvent::Close => {
-                self.flags |= CLOSING;
-                // A callback keeps its lock after its work, because a done mark may follow.
-                action =
-                    (self.running == 0 && !self.is(SCOPED)).then(|| self.give_up(ClientClosed));
-            }
+            HoldEvent::Close => self.flags |= CLOSING,
             // A release can reveal a loss that the holder had not noticed.
             HoldEvent::Settled(outcome) if self.end == Some(Released) => report = Some(outcome),
             HoldEvent::Settled(outcome) => report = Some(self.end_with(outcome)),

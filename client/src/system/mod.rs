@@ -3,6 +3,7 @@
 
 pub mod auth_token;
 pub(crate) mod blocking;
+pub(crate) mod caller;
 pub mod environment;
 pub(crate) mod exit;
 pub mod listen;

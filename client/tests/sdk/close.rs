@@ -175,3 +175,87 @@ async fn locks_are_lost_if_the_keeper_task_is_aborted() {
     assert!(!guard.is_held());
     assert_eq!(client.lock("l").await.unwrap_err().kind(), ErrorKind::Closed);
 }
+
+#[tokio::test(start_paused = true)]
+async fn closing_leaves_the_release_to_the_holder_of_a_guard() {
+    for release_after in [s(1.0), s(20.0)] {
+        let (mut server, client, keeper) = watched().await;
+        let mut stream = open_stream(&mut server, &client).await;
+        let guard = stream.grant(&client, "k", s(60.0), 5).await;
+        let closing = tokio::spawn(async move { client.close().await });
+        assert_eq!(guard.lost().await, LostReason::ClientClosed);
+        assert!(stream.is_quiet_for(release_after).await, "the holder may still be working");
+        assert_eq!(closing.is_finished(), release_after > s(5.0));
+
+        let releasing = tokio::spawn(guard.release());
+        assert_eq!(stream.release().await.token, 5);
+        stream.finished(1, 1).await;
+        releasing.await.unwrap().unwrap();
+        stream.close().await;
+        stream.lost(1, Reason::Closed).await;
+        ended(&keeper).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_guard_that_outlives_its_client_is_not_renewed() {
+    let (mut server, client, keeper) = watched().await;
+    let mut stream = open_stream(&mut server, &client).await;
+    let guard = stream.grant(&client, "k", s(9.0), 5).await;
+    stream.renews = false;
+    client.close().await;
+
+    stream.ends().await;
+    ended(&keeper).await;
+    assert_eq!(guard.state(), GuardState::Lost(LostReason::Expired));
+    assert!(guard.loss_detail().unwrap().contains("the client was closed"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_a_close_a_guard_expires_beside_work_with_the_same_ttl() {
+    let (mut server, client, _keeper) = watched().await;
+    let mut stream = open_stream(&mut server, &client).await;
+    let started = Instant::now();
+    let _guard = stream.grant(&client, "k", s(9.0), 5).await;
+    let acquiring = tokio::spawn(client.lock("job").ttl(s(9.0)).acquire());
+    stream.acquire().await;
+    stream.granted(1, 2, 6).await;
+    let job = acquiring.await.unwrap().unwrap();
+    let mut work = job.begin_work().unwrap();
+    tokio::spawn(async move { client.close().await });
+
+    assert_eq!(stream.release().await.token, 5);
+    assert!((s(9.0)..s(10.0)).contains(&started.elapsed()), "{:?}", started.elapsed());
+    stream.finished(1, 1).await;
+    assert!(stream.is_quiet_for(s(60.0)).await);
+    work.complete().expect("the job's lock was renewed");
+}
+
+#[tokio::test(start_paused = true)]
+async fn closing_does_not_wait_for_a_release_that_will_not_come() {
+    for case in ["own guard", "no renewal", "left to expire"] {
+        let (mut server, client, _keeper) = watched().await;
+        let mut stream = open_stream(&mut server, &client).await;
+        let request = client.lock("k").auto_renew(case != "no renewal");
+        let acquiring = async {
+            match case {
+                "own guard" => request.await.unwrap(),
+                _ => tokio::spawn(request.acquire()).await.unwrap().unwrap(),
+            }
+        };
+        let granting = async {
+            stream.open(1).await;
+            stream.acquire().await;
+            stream.granted(1, 1, 5).await;
+        };
+        let (guard, ()) = tokio::join!(acquiring, granting);
+        if case == "left to expire" {
+            guard.expire("a thread may still be using it");
+        }
+
+        let started = Instant::now();
+        client.close().await;
+        assert!(started.elapsed() < s(0.1), "{case}: {:?}", started.elapsed());
+        assert!(stream.is_quiet_for(s(10.0)).await, "{case}");
+    }
+}

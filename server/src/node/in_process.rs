@@ -88,8 +88,7 @@ impl InProcessClient {
         Ok(self.client.get_or_init(|| client).clone())
     }
 
-    /// Closes the client, if there is one: its guards are lost immediately, its locks are released
-    /// if the cluster can be reached. Takes no longer than [`Client::close`].
+    /// Closes the client, if there is one: see [`Client::close`].
     pub async fn close(&self) {
         if let Some(client) = self.client.get() {
             client.close().await;

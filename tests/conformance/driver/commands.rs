@@ -46,6 +46,10 @@ impl Driver {
         Driver { client, stub, skips: skips.into(), held, waiting, cancellations }
     }
 
+    pub fn release_all(&self) {
+        locked(&self.held).clear();
+    }
+
     /// Executes a command, and returns its final output line, if it has one.
     pub async fn run(
         self: Arc<Self>,

@@ -28,6 +28,7 @@ fn main() -> anyhow::Result<()> {
             }
         });
     }
+    driver.release_all();
     runtime.block_on(driver.client.close());
     Ok(())
 }

@@ -95,6 +95,7 @@ impl World {
             let has_failed =
                 !matches!(self.hold.end, Some(LostReason::Released | LostReason::ClientClosed));
             check(before.action.is_none(), "a hold has one action");
+            check(event != Close, "a close leaves the release to the holder");
             check(
                 self.work() == 0 || is_explicit || (self.is_lost && action == Action::LetExpire),
                 "only a release or finish frees a lock under running work",

@@ -1,7 +1,7 @@
 //! The state of one granted lock: the deadlines that apply in addition to its lease, and why it was
 //! lost or released.
 
-use std::sync::atomic::{AtomicU64, Ordering, fence};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use super::{BootTime, Deadline, LeaseCell};
 use crate::error::LostReason;
 use crate::info::{FencingToken, Revocation};
 use crate::net::wire::LockArguments;
-use crate::session::hold::{HoldEffects, HoldEvent, HoldState};
+use crate::session::hold::{HoldEffects, HoldEvent, HoldState, REPORTED};
+use crate::system::caller::Caller;
 
 /// The state of one grant, shared by the guard, the keeper (the client's background thread) and any
 /// futures that wait for the lock to be lost or released.
@@ -22,6 +23,10 @@ pub(crate) struct GuardCell {
     pub token: FencingToken,
     pub lease: Arc<LeaseCell>,
     pub granted: BootTime,
+    /// Set when the guard is created.
+    pub acquirer: OnceLock<Caller>,
+    /// Whether `close` does not wait for the guard's release.
+    is_exempt: AtomicBool,
     /// A packed [`HoldState`].
     hold: AtomicU64,
     /// When the maximum hold time expires.
@@ -66,6 +71,8 @@ impl GuardCell {
             token,
             lease,
             granted,
+            acquirer: OnceLock::new(),
+            is_exempt: AtomicBool::new(false),
             hold,
             hold_limit,
             unconfirmed,
@@ -73,6 +80,27 @@ impl GuardCell {
             detail: OnceLock::new(),
             stop_token: OnceLock::new(),
         }
+    }
+
+    /// Records that no release can be expected while `close` waits.
+    pub(crate) fn exempt_from_close_wait(&self) {
+        self.is_exempt.store(true, Ordering::Relaxed);
+    }
+
+    /// Tells the holder that `caller` is closing the client. That caller cannot release its own
+    /// guard in the meantime.
+    pub(crate) fn on_close(&self, caller: Option<Caller>) {
+        if self.acquirer.get().is_some_and(|acquirer| Some(*acquirer) == caller) {
+            self.exempt_from_close_wait();
+        }
+        self.apply(HoldEvent::Close);
+    }
+
+    /// Whether `close` waits for this lock to be released.
+    pub(crate) fn delays_close(&self) -> bool {
+        let hold = self.hold();
+        let is_exempt = self.is_exempt.load(Ordering::Relaxed) || hold.is(REPORTED);
+        !hold.is_bare_guard() || !is_exempt
     }
 
     /// Removes the confirmation deadline. Returns `false` if the deadline has already passed.
