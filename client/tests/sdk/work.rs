@@ -241,3 +241,20 @@ async fn a_done_mark_waits_for_metadata_updates_that_were_not_awaited() {
     }
     assert_eq!(stream.release().await.keep_ms, 60_000);
 }
+
+/// The recipe in `docs/guides/clients.md`. The server fails just before the work commits.
+#[tokio::test(start_paused = true)]
+async fn the_timeout_recipe_reports_work_that_commits_during_an_outage() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
+    let depositing = tokio::spawn(async move {
+        let work = tokio::time::sleep(s(9.0));
+        let guard = client.lock("k").lock_delay(s(5.0)).wait(s(5.0)).await.unwrap();
+        timeout(s(10.0), guard.run(work)).await.map(|result| result.is_ok())
+    });
+    grant(&mut stream).await;
+    assert!(stream.is_quiet_for(s(8.0)).await);
+    server.set(State::Down);
+    drop(stream);
+    assert_eq!(depositing.await.unwrap(), Ok(true));
+}
