@@ -23,7 +23,7 @@ use std::time::Duration;
 use anyhow::Result;
 use chrono::{DateTime, Utc};
 use croner::Cron;
-use raftlock::{Client, LockGuard};
+use raftlock::{Client, LockGuard, Schedule};
 
 /// The job's schedule. The first of the six fields is seconds: `0 0 2 * * *` is 02:00 UTC
 /// every day.
@@ -53,8 +53,9 @@ async fn schedule(client: &Client) -> Result<()> {
         tokio::time::sleep(until_due).await;
 
         // All runs use the same lock name, which keeps them from overlapping.
-        let run =
-            client.lock("report").ttl(TTL).every(PERIOD, async move |guard| job(guard, due).await);
+        let lock = client.lock("report").ttl(TTL);
+        let schedule = Schedule::every(PERIOD).started_at(due.into());
+        let run = lock.every(schedule, async move |guard| job(guard, due).await);
         if let Err(error) = run.await {
             eprintln!("the report of {due}: {error:#}");
         }

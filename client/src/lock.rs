@@ -392,12 +392,11 @@ impl LockBuilder {
     /// # Ok(()) }
     /// ```
     pub fn acquire(self) -> impl Future<Output = Result<LockGuard, Error>> + Send {
-        let stop = self.stop.clone();
-        let acquiring = self.acquire_now();
-        if stop.is_none() && !sigterm::is_handled() {
-            return Either::Left(acquiring);
+        let can_be_stopped = self.stop.is_some() || sigterm::is_handled();
+        if !can_be_stopped && self.wanted.lock.run.is_none() {
+            return Either::Left(self.acquire_now());
         }
-        Either::Right(Box::pin(unless_stopped(stop, acquiring)))
+        Either::Right(Box::pin(unless_stopped(self.stop.clone(), self.acquire_if_due())))
     }
 
     /// Returns the future that acquires the lock, which sends nothing until polled. An application

@@ -2,11 +2,13 @@
 //! is due.
 
 use std::fmt;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use raftlock_proto::limits::KEEP_MIN;
 
+use crate::error::Done;
 use crate::system::environment::LeaseClock;
+use crate::system::steady;
 
 /// How often a periodic job runs. See [`Client::every`](crate::Client::every).
 ///
@@ -21,21 +23,29 @@ use crate::system::environment::LeaseClock;
 pub struct Schedule {
     period: Duration,
     pub(crate) min_gap: Option<Duration>,
+    started_at: Option<SystemTime>,
 }
 
 impl Schedule {
     /// Creates the schedule of a job that is triggered once per `period`, from 1 s to 366 days.
     pub const fn every(period: Duration) -> Schedule {
-        Schedule { period, min_gap: None }
+        Schedule { period, min_gap: None, started_at: None }
     }
 
     /// Sets the minimum time between the starts of two successful runs, which must be at least 1 ms
-    /// and less than the period. Lower it if your timer adds a random delay, or a punctual run that
-    /// follows a delayed run may be skipped. Default: five sixths of the period.
+    /// and less than the period. Lower it if your timer adds a random delay. Default: five sixths
+    /// of the period, or half of the period after this owner's own run.
     #[doc(alias = "lockAtLeastFor")]
     #[must_use = "this returns a new schedule"]
     pub const fn min_gap(self, gap: Duration) -> Schedule {
         Schedule { min_gap: Some(gap), ..self }
+    }
+
+    /// Sets the time for which this run was scheduled, so that a late or retried run does not
+    /// postpone the next one. A time in the future counts as now. Default: the time of the call.
+    #[must_use = "this returns a new schedule"]
+    pub const fn started_at(self, time: SystemTime) -> Schedule {
+        Schedule { started_at: Some(time), ..self }
     }
 
     /// Returns the period.
@@ -68,8 +78,11 @@ impl From<Duration> for Schedule {
 /// When one run of a periodic job started. The client sends the run's age, and the cluster
 /// subtracts it from the leader's wall clock time. The age must therefore include any time for
 /// which this machine was suspended, which the lease clock does.
+#[derive(Clone)]
 pub(crate) struct RunStart {
     pub schedule: Schedule,
+    /// Whether the runs of this host's other processes count as this client's own.
+    pub owns_hosts_runs: bool,
     clock: LeaseClock,
     /// A reading of `clock`, taken when the run was `age` old. The start is not stored directly,
     /// because it may predate the clock's zero.
@@ -78,14 +91,43 @@ pub(crate) struct RunStart {
 }
 
 impl RunStart {
-    /// A run that started `elapsed` ago.
+    /// A run that started `elapsed` ago, or at its scheduled time if that is earlier.
     pub(crate) fn new(schedule: Schedule, elapsed: Duration, clock: LeaseClock) -> RunStart {
-        RunStart { schedule, measured: clock(), clock, age: elapsed }
+        let age = schedule.started_at.map_or(elapsed, |time| elapsed.max(steady::age_of(time)));
+        RunStart { schedule, owns_hosts_runs: false, measured: clock(), clock, age }
     }
 
     pub(crate) fn elapsed(&self) -> Duration {
-        self.age.saturating_add((self.clock)().saturating_sub(self.measured))
+        self.age.saturating_add(self.since_call())
     }
+
+    pub(crate) fn since_call(&self) -> Duration {
+        (self.clock)().saturating_sub(self.measured)
+    }
+
+    /// If this run was skipped only because `owner`'s previous run was late, returns the same run
+    /// with a gap that makes it due. A host's timer never fires twice in a period, so its own run
+    /// from over half a period ago belongs to the previous one. Another host's run may not.
+    pub(crate) fn after_own_late_run(&self, done: &Done, owner: &str) -> Option<RunStart> {
+        let half = self.schedule.period / 2;
+        let was_late = self.schedule.min_gap.is_none() && done.last_run? > half;
+        (was_late && self.is_own(&done.owner, owner))
+            .then(|| RunStart { schedule: self.schedule.min_gap(half), ..self.clone() })
+    }
+
+    fn is_own(&self, reported: &str, owner: &str) -> bool {
+        let matches = |reported: &str| match self.owns_hosts_runs {
+            true => host_of(reported) == host_of(owner),
+            false => reported == owner,
+        };
+        // A server with an ACL file reports the owner as PRINCIPAL/OWNER.
+        matches(reported) || reported.split_once('/').is_some_and(|(_, rest)| matches(rest))
+    }
+}
+
+/// The host in a default owner name, HOST:PID.
+fn host_of(owner: &str) -> &str {
+    owner.rsplit_once(':').map_or(owner, |(host, _)| host)
 }
 
 impl fmt::Debug for RunStart {

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use super::LockBuilder;
 use crate::error::{Done, Error, HumanDuration};
 use crate::guard::LockGuard;
@@ -75,9 +77,10 @@ impl LockBuilder {
         schedule: impl Into<Schedule>,
         work: impl AsyncFnOnce(&LockGuard) -> Result<(), E>,
     ) -> Result<bool, E> {
+        let elapsed = self.wanted.lock.run.as_ref().map_or(Duration::ZERO, |run| run.elapsed());
         let run = Arc::new(RunStart::new(
             schedule.into(),
-            Duration::ZERO,
+            elapsed,
             self.handle.shared.clock.clone(),
         ));
 
@@ -96,6 +99,7 @@ impl LockBuilder {
                     tracing::warn!(
                         name, owner, %last_run,
                         "job skipped, although its last run is over half a period old; \
+                         if that run was late or retried, pass its scheduled time with started_at; \
                          all hosts must fire at the same time; for an interval, run a loop inside lead"
                     );
                 }
@@ -104,7 +108,9 @@ impl LockBuilder {
         };
 
         guard.run_callback(work).await??;
-        guard.finish_within_lease(run.schedule.keep(run.elapsed())).await?;
+        // Count from the call, so that the mark of a long overdue run still stops the other hosts
+        // from catching up too. The next run replaces the mark, because it is due.
+        guard.finish_within_lease(run.schedule.keep(run.since_call())).await?;
         Ok(true)
     }
 
@@ -158,6 +164,36 @@ impl LockBuilder {
     pub fn marks_done(mut self) -> LockBuilder {
         Arc::make_mut(&mut self.wanted.lock).marks_done = true;
         self
+    }
+
+    /// Counts a [scheduled](LockBuilder::scheduled) run of any process on this host as this
+    /// client's own. For the command line; not part of the stable API.
+    #[doc(hidden)]
+    pub fn owning_hosts_runs(mut self) -> LockBuilder {
+        if let Some(run) = &mut Arc::make_mut(&mut self.wanted.lock).run {
+            Arc::make_mut(run).owns_hosts_runs = true;
+        }
+        self
+    }
+
+    /// Acquires the lock. Asks a second time if a periodic job is skipped because of this client's
+    /// own late run.
+    pub(super) fn acquire_if_due(self) -> impl Future<Output = Result<LockGuard, Error>> + Send {
+        let first = self.clone().acquire_now();
+        async move {
+            let started = Instant::now();
+            let outcome = first.await;
+            if let Err(Error::Done(done)) = &outcome
+                && let Some(run) = &self.wanted.lock.run
+                && let Some(run) = run.after_own_late_run(done, &self.handle.shared.owner)
+            {
+                let mut second = self.for_run(Arc::new(run));
+                let wait = &mut second.wanted.wait;
+                *wait = wait.map(|wait| wait.saturating_sub(started.elapsed()));
+                return second.acquire_now().await;
+            }
+            outcome
+        }
     }
 
     fn for_run(mut self, run: Arc<RunStart>) -> LockBuilder {

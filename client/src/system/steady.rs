@@ -13,13 +13,18 @@
 //! from each lease.
 
 use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 /// Time is measured in spans of this length, and one of the two clocks is chosen for each span. In
 /// a longer span, fast and slow slewing could cancel out and go unnoticed. Shorter spans would
 /// accumulate more error: the two clocks are read a few nanoseconds apart, and each span can add
 /// that difference.
 const SPAN: Duration = Duration::from_millis(100);
+
+/// The wall clock time since `time`, or zero if it is in the future. Never used for a lease.
+pub(crate) fn age_of(time: SystemTime) -> Duration {
+    SystemTime::now().duration_since(time).unwrap_or_default()
+}
 
 /// Whether to use the larger or the smaller of the two elapsed times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 //! job's lock done, and this *done mark* makes other hosts skip the job until it is due again.
 
 use std::cell::RefCell;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
 use raftlock::{Error, LockGuard, Schedule};
@@ -12,6 +12,8 @@ use raftlock_testing::Cluster;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::support::*;
+
+const HOUR: Duration = Duration::from_secs(60 * 60);
 
 async fn succeed(_: &LockGuard) -> Result<(), Error> {
     Ok(())
@@ -46,12 +48,14 @@ async fn a_job_triggered_on_three_hosts_runs_once_per_period() {
 async fn a_job_is_due_based_on_its_last_start_even_if_its_done_mark_has_not_expired() {
     let cluster = Cluster::start(1).await;
     let client = cluster.connect().await;
+    let other = raftlock::Client::builder().endpoints(cluster.endpoints()).owner("other");
+    let other = other.connect().await.unwrap();
     let (warnings, _collecting) = Warnings::collect();
     let hour = s(3_600.0);
     for (name, age, runs, warned) in
         [("new", 0.0, false, 0), ("due", 3_100.0, true, 0), ("old", 2_000.0, false, 1)]
     {
-        client.lock(name).scheduled(hour, s(age)).await.unwrap().finish(hour).await.unwrap();
+        other.lock(name).scheduled(hour, s(age)).await.unwrap().finish(hour).await.unwrap();
         assert_eq!(client.every(name, hour, succeed).await.unwrap(), runs, "{name}");
         assert_eq!(warnings.count("job skipped"), warned, "{name}");
     }
@@ -124,4 +128,35 @@ async fn an_invalid_schedule_is_rejected_with_the_callers_value() {
         let error = lock.every(schedule, succeed).await.unwrap_err();
         assert!(matches!(&error, Error::InvalidArgument(why) if why.contains(text)), "{error}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_hosts_own_late_run_does_not_cancel_its_next_one() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.connect().await;
+    let day = Schedule::every(24 * HOUR);
+    for (name, hours_ago, schedule, runs) in [
+        ("late", 17, day, true),
+        ("same period", 11, day, false),
+        ("explicit gap", 17, day.min_gap(20 * HOUR), false),
+    ] {
+        let last = client.lock(name).scheduled(day, hours_ago * HOUR).await.unwrap();
+        last.finish(3 * HOUR).await.unwrap();
+        assert_eq!(client.every(name, schedule, succeed).await.unwrap(), runs, "{name}");
+    }
+    let mark = client.get("late").await.unwrap().holders.remove(0);
+    assert!(mark.remaining > 19 * HOUR, "the default gap sets the retention period: {mark:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_run_counts_from_its_scheduled_time() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.connect().await;
+    let day = Schedule::every(24 * HOUR).min_gap(20 * HOUR);
+    let late = client.lock("job").scheduled(day, 21 * HOUR);
+    assert!(late.every(day, succeed).await.unwrap());
+    let also_late = day.started_at(SystemTime::now() - 21 * HOUR);
+    assert!(!client.every("job", also_late, succeed).await.unwrap(), "another host catches up too");
+    assert!(client.get("job").await.unwrap().holders[0].remaining > 19 * HOUR);
+    assert!(client.every("job", day, succeed).await.unwrap(), "the next run is due");
 }

@@ -1,6 +1,6 @@
 //! Parses the `KEY=VALUE` options of a driver command into a lock request.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, bail};
 use raftlock::{Client, LockBuilder, Schedule};
@@ -20,6 +20,7 @@ pub fn millis(text: &str) -> anyhow::Result<Duration> {
 pub fn request(client: &Client, names: &str, options: &[&str]) -> anyhow::Result<Request> {
     let mut lock = client.lock_all(names.split(','));
     let (mut keep, mut period, mut gap) = (Duration::ZERO, Duration::ZERO, None);
+    let mut started_at = None;
     for option in options {
         match option.split_once('=').context("an option is KEY=VALUE")? {
             ("ttl", ms) => lock = lock.ttl(millis(ms)?),
@@ -37,7 +38,8 @@ pub fn request(client: &Client, names: &str, options: &[&str]) -> anyhow::Result
                 let (key, value) = entry.split_once(':').context("metadata is KEY:VALUE")?;
                 lock = lock.metadata(key, value);
             }
-            ("stubborn", _) => {}
+            ("stubborn" | "quiet", _) => {}
+            ("age", ms) => started_at = Some(SystemTime::now() - millis(ms)?),
             ("keep", ms) => keep = millis(ms)?,
             ("period", ms) => period = millis(ms)?,
             ("gap", ms) => gap = Some(millis(ms)?),
@@ -46,5 +48,6 @@ pub fn request(client: &Client, names: &str, options: &[&str]) -> anyhow::Result
     }
     let schedule = Schedule::every(period);
     let schedule = gap.map_or(schedule, |gap| schedule.min_gap(gap));
+    let schedule = started_at.map_or(schedule, |time| schedule.started_at(time));
     Ok(Request { lock, keep, schedule, is_stubborn: options.contains(&"stubborn=1") })
 }

@@ -75,7 +75,8 @@ impl CommandLock {
         }
         request = match at_end {
             AtEnd::Finish(Keep::Every { schedule, backdated }) => {
-                request.scheduled(schedule, backdated)
+                let run = request.scheduled(schedule, backdated);
+                if target.has_id { run } else { run.owning_hosts_runs() }
             }
             AtEnd::Finish(Keep::For(_)) => request.marks_done(),
             AtEnd::Release | AtEnd::Rejoin => request,

@@ -25,6 +25,7 @@ pub fn report(done: &Done, keep: Keep, waited: Duration) -> Result<(), Failure> 
     if keep.is_unexpected_skip(last_run) {
         print::aside(format_args!(
             "raftlock: skipped {name}: its last run, by {owner}, started {} before this one, and it is marked done until {next}; \
+             if that run was late or retried, give such runs --started-at; \
              all hosts must fire at the same time; for an interval, run a loop inside `raftlock elect`; \
              if scheduled runs start late, lower --min-gap",
             print::brief(last_run)
