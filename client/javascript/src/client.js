@@ -239,8 +239,13 @@ class Client {
   }
 
   async close() {
-    this.#closed.abort(new ClientClosed("the client is closed"));
-    for (const hold of this.#holds) hold.close(this.#closed.signal.reason);
+    if (!this.#closed.signal.aborted) {
+      const reason = new ClientClosed("the client is closed");
+      this.#closed.abort(reason);
+
+      const ended = Promise.all([...this.#holds].map((hold) => hold.close(reason)));
+      this.#cluster.track(within(CALL_TIMEOUT, undefined, ended));
+    }
     await within(CALL_TIMEOUT, undefined, this.#cluster.close());
   }
 
@@ -315,7 +320,7 @@ class Client {
       this.#sweeper = setInterval(
         () => this.#holds.forEach((held) => held.check()),
         SWEEP_INTERVAL,
-      );
+      ).unref();
     }
     const hold = new Hold(claims, terms, {
       releases: this.#releases,
@@ -333,7 +338,11 @@ class Client {
   }
 
   #forget = (/** @type {Hold} */ hold) => {
-    if (this.#holds.delete(hold) && this.#holds.size === 0) clearInterval(this.#sweeper);
+    if (!this.#holds.delete(hold) || this.#holds.size > 0) return;
+    clearInterval(this.#sweeper);
+
+    // A release after `close` opens a new connection.
+    if (this.#cluster.isClosed) this.#cluster.close();
   };
 
   /**

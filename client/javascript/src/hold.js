@@ -3,7 +3,7 @@
 //
 // Reaching the maximum hold time is reported to the holder as a loss, but does not end the hold,
 // because the work may still be running. Renewals stop, and the leases expire unless the holder
-// releases the lock first.
+// releases the lock first. Closing the client does the same to a lock without a callback.
 "use strict";
 const { now } = require("./clock.js");
 const { CALL_TIMEOUT } = require("./cluster.js");
@@ -34,6 +34,8 @@ class Hold {
   #owner;
   #began = now();
   #hasEnded = false;
+  /** Lets `close` stop waiting. */
+  #onEnd = () => {};
   /** @type {NodeJS.Timeout | undefined} */
   #limitTimer;
   /** @type {{ reason: unknown } | undefined} Set once the holder must stop. */
@@ -79,7 +81,7 @@ class Hold {
         }),
     );
     if (terms.maxHold <= TIMER_MAX) {
-      this.#limitTimer = setTimeout(() => this.#checkLimit(this.#limit), terms.maxHold);
+      this.#limitTimer = setTimeout(() => this.#checkLimit(this.#limit), terms.maxHold).unref();
     }
     const token = claims.reduce(
       (highest, claim) => (claim.token > highest ? claim.token : highest),
@@ -151,14 +153,21 @@ class Hold {
   }
 
   /**
-   * Asks the holder to stop because the client is closing. A lock with a callback stays held until
-   * the callback settles.
+   * Asks the holder to stop because the client is closing, and releases nothing. Only a lock with a
+   * callback is still renewed. For another lock, resolves when the hold has ended, unless no release
+   * is to be expected.
    * @param {unknown} reason
    */
-  close(reason) {
+  async close(reason) {
     if (!this.check()) return;
     this.#tell(reason);
-    if (this.terms.isUnscoped) this.release();
+    if (!this.terms.isUnscoped) return;
+
+    for (const lease of this.leases) lease.close();
+
+    // An abort listener may have released the lock.
+    const expectsRelease = this.terms.autoRenew && !this.loss && !this.#hasEnded;
+    if (expectsRelease) await new Promise((resolve) => (this.#onEnd = () => resolve(undefined)));
   }
 
   /**
@@ -288,6 +297,8 @@ class Hold {
     const isHeld = this.check();
     if (this.loss) this.throwLoss(this.loss);
     if (!isHeld) throw notHolder(`lock ${this.terms.names.join(", ")} was already released`);
+    // The client is closed, and the lease is running out.
+    if (this.terms.isUnscoped) this.throwIfTold();
   }
 
   get #limit() {
@@ -341,6 +352,7 @@ class Hold {
     clearTimeout(this.#limitTimer);
     for (const lease of this.leases) lease.stop();
     this.#owner.ended(this);
+    this.#onEnd();
   }
 }
 

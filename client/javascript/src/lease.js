@@ -45,6 +45,8 @@ class Lease {
   #renews;
   #isRenewing = false;
   #isStopped = false;
+  /** Whether the lease is running out because the client is closed. */
+  #isClosed = false;
   /** @type {Revocation | undefined} Once the lock is revoked, `end` can only move earlier. */
   #revocation;
   /** @type {NodeJS.Timeout | undefined} */
@@ -116,6 +118,12 @@ class Lease {
     this.#setTimer();
   }
 
+  /** Like `stopRenewing`, and the lease no longer keeps the process alive. */
+  close() {
+    this.#isClosed = true;
+    this.stopRenewing();
+  }
+
   /** After this, nothing is renewed and nothing is reported. */
   stop() {
     clearTimeout(this.#timer);
@@ -158,6 +166,7 @@ class Lease {
     const next = this.#renews && !this.#isRenewing ? this.#due : this.end;
     this.#planned = this.#renews ? Math.min(next, time + this.claim.length * TICK) : next;
     this.#timer = setTimeout(() => this.#tick(), Math.max(1, Math.ceil(this.#planned - time)));
+    if (this.#isClosed) this.#timer.unref();
   }
 
   #tick() {
@@ -218,6 +227,8 @@ class Lease {
     if (this.#isStopped) return;
     if (this.#revocation) {
       this.lose("revoked", describe(this.#revocation));
+    } else if (this.#isClosed) {
+      this.lose("expired", "the client was closed, and the lease expired before the release");
     } else if (!this.#renews) {
       this.lose("expired", "the lease expired, and auto-renewal is off");
     } else if (this.#isRenewing) {

@@ -249,7 +249,7 @@ describe("background releases", TOGETHER, () => {
       { ...(await client.lock("a", background)) },
       await client.lock("b", background),
     ];
-    await client.close();
+    client.close();
     assert.deepEqual(
       [(await aborted(early.signal)).name, late.signal.reason.name],
       ["ClientClosed", "ClientClosed"],

@@ -155,7 +155,7 @@ describe("autoRenew, lockDelay and maxHold", TOGETHER, () => {
     );
   });
 
-  it("frees such a lock at its release or at close, unless it has a lock delay or running work", async (t) => {
+  it("frees such a lock at its release, unless it has a lock delay, and not at close", async (t) => {
     const { client, calls } = await fake(t);
     const overstay = async (/** @type {string} */ name, lockDelay = 0) => {
       const lock = await client.lock(name, { maxHold: 1, lockDelay });
@@ -177,7 +177,6 @@ describe("autoRenew, lockDelay and maxHold", TOGETHER, () => {
     );
     await client.close();
     assert.deepEqual(calls.Unlock.map(({ resourceId }) => resourceId).sort(), [
-      "closed",
       "released",
       "scoped",
     ]);

@@ -71,6 +71,7 @@ const commands = {
         signal: task.stop.signal,
         onRevoked: ({ by, reason }) => task.say(`revoked ${by} ${reason}`),
       }));
+      unreleased.add(task.lock);
       task.say(`held ${token}`);
       signal.addEventListener("abort", () => task.reportLoss(signal));
     } catch (error) {
@@ -95,6 +96,7 @@ const commands = {
     }
   },
   async release(task) {
+    unreleased.delete(task.lock);
     await task.lock?.release().catch(() => {});
     task.say("released");
   },
@@ -302,6 +304,8 @@ const server = env.DRIVER_FIXTURE ? await startServer() : undefined;
 const client = newClient();
 /** @type {Map<string, Task>} */
 const tasks = new Map();
+/** @type {Set<import("raftlock").Lock | undefined>} The locks of `lock` commands. */
+const unreleased = new Set();
 console.log(`- ready ${process.versions.node}`);
 for await (const line of createInterface({ input: process.stdin })) {
   const [id, command, ...words] = line.split(" ");
@@ -314,5 +318,5 @@ for await (const line of createInterface({ input: process.stdin })) {
 }
 const closed = client.close();
 for (const task of tasks.values()) task.stop.abort(FAILED);
-await closed;
+await Promise.allSettled([closed, ...[...unreleased].map((lock) => lock?.release())]);
 await server?.stop();

@@ -29,8 +29,8 @@ describe("events", TOGETHER, () => {
     await client.once("done", { keep: 5000 }, () => {});
     await assert.rejects((await client.lock("gone")).release(), LockLost);
     await assert.rejects(client.using("long", { maxHold: 1 }, aborted), LockLost);
-    await client.lock("closed");
-    await client.close();
+    const lock = await client.lock("closed");
+    await Promise.all([client.close(), lock.release()]);
     const ends = [
       "released",
       "skipped",

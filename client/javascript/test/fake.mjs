@@ -149,9 +149,7 @@ export async function fake(test, script = {}, cluster = "ours") {
       });
   });
   state.endpoint = await listen(server);
-  const client = new Client(state.endpoint, { connectTimeout: LONG });
-  test.after(() => client.close());
-  return Object.assign(state, { client });
+  return Object.assign(state, { client: clientOf(test, state) });
 }
 
 /** @param {Json} error An error in the format of a unary response. */
@@ -178,18 +176,42 @@ export async function listen(server, host = "127.0.0.1") {
   return `${host.includes(":") ? `[${host}]` : host}:${Object(server.address()).port}`;
 }
 
+/** Closes after its test, and releases the locks that are left, so that `close` need not wait. */
+class TestClient extends Client {
+  /** @type {import("raftlock").Lock[]} */
+  #locks = [];
+
+  /**
+   * @param {Test} test
+   * @param {{ endpoint: string }[]} servers
+   * @param {import("raftlock").ClientOptions} options
+   */
+  constructor(test, servers, options) {
+    super(
+      servers.map(({ endpoint }) => endpoint),
+      { connectTimeout: LONG, ...options },
+    );
+    test.after(() => {
+      for (const lock of this.#locks) lock.release();
+      return this.close();
+    });
+  }
+
+  /** @type {import("raftlock").LockClient["lock"]} */
+  async lock(names, options) {
+    const lock = await super.lock(names, options);
+    this.#locks.push(lock);
+    return lock;
+  }
+}
+
 /**
  * A client of several servers.
  * @param {Test} test
  * @param {{ endpoint: string }[]} servers
  */
 export function clientOf(test, ...servers) {
-  const client = new Client(
-    servers.map(({ endpoint }) => endpoint),
-    { connectTimeout: LONG },
-  );
-  test.after(() => client.close());
-  return client;
+  return new TestClient(test, servers, {});
 }
 
 /**
@@ -206,16 +228,11 @@ export function observed(test, servers, options) {
     info() {},
     warn: (/** @type {string} */ message) => warnings.push(message),
   };
-  const client = new Client(
-    servers.map(({ endpoint }) => endpoint),
-    {
-      connectTimeout: LONG,
-      onEvent: (event) => events.push(event),
-      logger,
-      ...options,
-    },
-  );
-  test.after(() => client.close());
+  const client = new TestClient(test, servers, {
+    onEvent: (event) => events.push(event),
+    logger,
+    ...options,
+  });
   return {
     client,
     events,

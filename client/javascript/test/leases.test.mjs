@@ -147,18 +147,14 @@ describe("leases", TOGETHER, () => {
 
   it("keeps the lock of running work through close", async (t) => {
     const { client, calls, called } = await fake(t);
-    await client.lock("plain");
     await client.once("scoped", { ttl, keep: 5000 }, async (signal, lock) => {
       client.close();
       assert.ok(signal.reason instanceof ClientClosed);
       await called("Renew", 2);
-      assert.deepEqual(
-        calls.Unlock.map(({ resourceId }) => resourceId),
-        ["plain"],
-      );
+      assert.equal(calls.Unlock.length, 0);
       await lock.finish(5000);
     });
-    assert.equal(calls.Unlock[1].keepMs, 5000);
+    assert.equal(calls.Unlock[0].keepMs, 5000);
     await assert.rejects(client.lock("a"), ClientClosed);
   });
 });

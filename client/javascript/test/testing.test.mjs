@@ -43,8 +43,9 @@ describe("the stub", TOGETHER, () => {
 
     const watch = stub.watch("a");
     assert.equal((await watch.next()).value?.holderCount, 0);
-    await stub.lock("a");
+    const lock = await stub.lock("a");
     assert.equal((await watch.next()).value?.holderCount, 1);
+    await lock.release();
     await stub.close();
     assert.equal((await watch.next()).done, true);
   });
