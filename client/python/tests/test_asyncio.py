@@ -8,7 +8,7 @@ import gc
 import importlib
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, nullcontext
 from typing import Any
 
 import pytest
@@ -97,6 +97,26 @@ def test_a_cancellation_by_others_stays_one(run: Run, name: str) -> None:
             assert (await client.get(name)).holder is None
 
     run(main())
+
+
+@pytest.mark.parametrize("stops_timeout", [True, False])
+def test_a_stopped_timeout_does_not_fail_work_whose_release_is_slow(name: str, rig: Rig, stops_timeout: bool) -> None:
+    """The README's recipe. Without its last line, the caller gets `TimeoutError` for work that has completed."""
+    [server] = rig.cluster(size=1)
+
+    async def main() -> None:
+        loop = asyncio.get_running_loop()
+        async with raftlock.AsyncClient(server.address, connect_timeout=WAIT_SECONDS) as client:
+            with ExitStack() as outage, nullcontext() if stops_timeout else pytest.raises(TimeoutError):
+                async with asyncio.timeout(WAIT_SECONDS) as timeout, client.lock(name, lock_delay=5):
+                    # The deadline passes during the outage.
+                    outage.enter_context(server.process.frozen())
+                    timeout.reschedule(loop.time() + 0.1)
+                    loop.call_later(0.2, outage.close)
+                    if stops_timeout:
+                        timeout.reschedule(None)
+
+    asyncio.run(main())
 
 
 def test_awaiting_a_lock_and_the_rest_of_its_life(run: Run, name: str) -> None:
