@@ -1,6 +1,6 @@
 """Celery: a task that runs on one worker at a time, and a task that runs once a day. Set RAFTLOCK_ENDPOINTS to your servers."""
 
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import raftlock
 from celery import Celery
@@ -17,6 +17,7 @@ def send_invoices() -> str:
 
 @app.task
 def daily_report() -> bool:
-    """Return whether the report ran on this worker. Several schedulers may enqueue this task."""
-    # If this task can wait in the queue for over 4 hours, lower `min_gap`, or the next day's run is skipped.
-    return locks.every("daily", lambda guard: print("the report"), period=timedelta(days=1))
+    """Return whether the report ran on this worker. Several schedulers may enqueue this task, each at 02:00 UTC."""
+    # With its scheduled time, a run that was queued or retried for hours does not cancel the next day's.
+    scheduled = datetime.now(UTC).replace(hour=2, minute=0, second=0, microsecond=0)
+    return locks.every("daily", lambda guard: print("the report"), period=timedelta(days=1), started_at=scheduled)

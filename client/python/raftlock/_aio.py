@@ -13,7 +13,7 @@ import weakref
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, Self, TypeVar
 
 from . import _raftlock
-from ._base import ClientBase, GuardBase, LockBase, ends_block, rest_of_wait
+from ._base import ClientBase, GuardBase, LockBase, age_of_run, ends_block, rest_of_wait
 from ._child_task import current_task, is_cancellation_pending, run_in_child_task
 from ._client import end_block
 from ._deferred import check_started, is_asyncio_future, is_thread_future, raise_if_failed
@@ -23,6 +23,7 @@ from ._warnings import lost_term, skipped_run, uncanceled_block, warn
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Mapping
+    from datetime import datetime
     from types import FrameType
 
     from ._base import BlockExit, Seconds
@@ -230,6 +231,7 @@ class AsyncClient(ClientBase["AsyncLock"]):
         *,
         period: Seconds,
         min_gap: Seconds | None = None,
+        started_at: datetime | None = None,
         wait: Seconds | None = None,
         ttl: Seconds | None = None,
         max_hold: Seconds | None = None,
@@ -241,15 +243,18 @@ class AsyncClient(ClientBase["AsyncLock"]):
         the job runs on one of them in each `period` (1 s to 366 days). This method does not start a timer. All hosts must fire at the same
         time, as with cron. To run a job at an interval instead, use a loop inside `lead`: leadership ends when its `work` returns.
 
-        The job is due unless a successful run started less than `min_gap` before this call. `min_gap` must be less than the period, and
-        defaults to five sixths of it. Skipping logs a warning if the last run started more than half a period ago. Waiting, failures and
-        errors are the same as for `once`.
+        The job is due unless a successful run started less than `min_gap` before this one. `min_gap` must be less than the period, and
+        defaults to five sixths of it, or to half of it after a run with this client's `owner`. So call this once per period, or set
+        `min_gap`. Skipping logs a warning if the last run started more than half a period ago.
+
+        If a run can be late or retried, as in a task queue, pass its scheduled time as `started_at`, so that it does not cancel the next
+        run. The default is now, and a naive `datetime` is local time. Waiting, failures and errors are the same as for `once`.
         """
         started, schedule = time.monotonic(), (period, min_gap)
         lock = self.lock(name, wait=wait, ttl=ttl, max_hold=max_hold, metadata=metadata, lock_delay=lock_delay)
         guard = None
         try:
-            async with lock._with_options(schedule=schedule) as guard:
+            async with lock._with_options(schedule=schedule, age=age_of_run(started_at)) as guard:
                 await lock._run_job(guard, work, lambda: _raftlock.keep_of_run(schedule, time.monotonic() - started))
         except AlreadyDone as done:
             # It may also be a lock that `work` asked for.

@@ -22,7 +22,7 @@ from ._unreleased import Acquisitions, KeptGuard, acquired, has_exited, keep
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
-    from datetime import timedelta
+    from datetime import datetime, timedelta
     from types import FrameType, TracebackType
     from typing import Never, Self, TypeAlias
 
@@ -496,3 +496,12 @@ def rest_of_wait(wait: Seconds | None, began: float) -> Seconds | None:
     if isinstance(seconds, (int, float)) and seconds > 0:
         return max(0, round(seconds - (time.monotonic() - began), 3))
     return wait
+
+
+def age_of_run(started_at: datetime | None) -> float:
+    """The seconds since a run's scheduled time. A time in the future counts as now."""
+    if started_at is None:
+        return 0.0
+    if not hasattr(started_at, "timestamp"):
+        raise TypeError(f"started_at must be a datetime, got {started_at!r}")
+    return max(0.0, time.time() - started_at.timestamp())

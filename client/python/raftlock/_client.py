@@ -13,7 +13,7 @@ import weakref
 from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar
 
 from . import _raftlock
-from ._base import ClientBase, GuardBase, LockBase, clients, ends_block, rest_of_wait
+from ._base import ClientBase, GuardBase, LockBase, age_of_run, clients, ends_block, rest_of_wait
 from ._child_exit import exit_handlers
 from ._deferred import check_started, is_asyncio_future, is_thread_future, raise_if_failed
 from ._doorbell import current_pool
@@ -25,6 +25,7 @@ from ._warnings import lost_term, skipped_run, warn
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
     from concurrent.futures import Future
+    from datetime import datetime
 
     from ._base import Seconds
     from ._releases import Release, Releases
@@ -186,6 +187,7 @@ class Client(ClientBase["Lock"]):
         *,
         period: Seconds,
         min_gap: Seconds | None = None,
+        started_at: datetime | None = None,
         wait: Seconds | None = None,
         ttl: Seconds | None = None,
         max_hold: Seconds | None = None,
@@ -197,15 +199,18 @@ class Client(ClientBase["Lock"]):
         the job runs on one of them in each `period` (1 s to 366 days). This method does not start a timer. All hosts must fire at the same
         time, as with cron. To run a job at an interval instead, use a loop inside `lead`: leadership ends when its `work` returns.
 
-        The job is due unless a successful run started less than `min_gap` before this call. `min_gap` must be less than the period, and
-        defaults to five sixths of it. Skipping logs a warning if the last run started more than half a period ago. Waiting, failures and
-        errors are the same as for `once`.
+        The job is due unless a successful run started less than `min_gap` before this one. `min_gap` must be less than the period, and
+        defaults to five sixths of it, or to half of it after a run with this client's `owner`. So call this once per period, or set
+        `min_gap`. Skipping logs a warning if the last run started more than half a period ago.
+
+        If a run can be late or retried, as in a task queue, pass its scheduled time as `started_at`, so that it does not cancel the next
+        run. The default is now, and a naive `datetime` is local time. Waiting, failures and errors are the same as for `once`.
         """
         started, schedule = time.monotonic(), (period, min_gap)
         lock = self.lock(name, wait=wait, ttl=ttl, max_hold=max_hold, metadata=metadata, lock_delay=lock_delay)
         guard = None
         try:
-            with lock._with_options(schedule=schedule) as guard:
+            with lock._with_options(schedule=schedule, age=age_of_run(started_at)) as guard:
                 raise_if_failed(_wait_for_work(guard, work(guard)))
                 keep = _raftlock.keep_of_run(schedule, time.monotonic() - started)
                 guard._finish_job(keep)

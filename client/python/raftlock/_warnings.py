@@ -24,7 +24,8 @@ def skipped_run(done: AlreadyDone, period: Seconds) -> str | None:
         return None
     return (
         f"{done.name}: job skipped, although its last run, by {done.owner}, started {done.last_run:.1f} s ago, "
-        "which is over half a period; all hosts must fire at the same time; for an interval, run a loop inside lead"
+        "which is over half a period; all hosts must fire at the same time; for an interval, run a loop inside lead; "
+        "if that run was late or retried, pass its scheduled time as started_at"
     )
 
 

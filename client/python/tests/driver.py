@@ -13,6 +13,7 @@ import sys
 import threading
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -54,6 +55,8 @@ def parse(words: list[str]) -> dict[str, Any]:
                 options["shared"] = True
             case "stubborn" | "quiet":
                 options[key] = True
+            case "age":
+                options["started_at"] = datetime.now(UTC) - timedelta(milliseconds=int(value))
             case "renew":
                 options["auto_renew"] = value != "0"
             case "permits":

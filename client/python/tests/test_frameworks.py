@@ -46,7 +46,7 @@ def test_celery() -> None:
     celery_jobs.app.conf.task_always_eager = True
     assert celery_jobs.send_invoices.delay().get() == "sent"
     assert [celery_jobs.daily_report.delay().get() for _ in range(2)] == [True, False]
-    assert not celery_jobs.locks.every("daily", lambda _: None, period=86400), "the lock name does not depend on the date"
+    assert celery_jobs.locks.get("daily").holders[0].done, "the lock name does not depend on the date"
 
 
 def test_apscheduler() -> None:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
+from typing import Any
 
 import pytest
 import raftlock
-from raftlock_harness import PATIENT_ELECTIONS, WAIT_SECONDS, Rig, until
+from raftlock_harness import PATIENT_ELECTIONS, WAIT_SECONDS, Cluster, Rig, until
 
 # ShedLock's example: every 15 minutes, at least 14 apart, a job of 3. One minute is 100 ms here.
 PERIOD, MIN_GAP, JOB = 1.5, 1.4, 0.3
@@ -66,6 +67,40 @@ def test_a_skip_is_logged_if_the_last_run_is_old(client: raftlock.Client, name: 
 
     # The first mark lasts for 50 minutes, but a shorter period makes the job due.
     until("the job is due", lambda: client.every(name, lambda _: None, period=1))
+
+
+def every(kind: str, name: str, owner: str, **options: Any) -> bool:
+    """Runs a daily job with `Client` or `AsyncClient`."""
+    client = getattr(raftlock, kind)(owner=owner, connect_timeout=WAIT_SECONDS)
+    ran = client.every(name, lambda _: None, period=timedelta(days=1), **options)
+    return bool(asyncio.run(ran) if kind == "AsyncClient" else ran)
+
+
+@pytest.mark.parametrize("kind", ["Client", "AsyncClient"])
+@pytest.mark.parametrize("hours_late", [7, 23])
+def test_a_late_run_counts_from_its_scheduled_time(servers: Cluster, name: str, kind: str, hours_late: int) -> None:
+    scheduled = datetime.now(UTC) - timedelta(hours=hours_late)
+    assert every(kind, name, "ann", started_at=scheduled)
+    assert not every(kind, name, "bob", started_at=scheduled)
+    assert every(kind, name, "bob") == (hours_late == 23)
+
+
+@pytest.mark.parametrize("kind", ["Client", "AsyncClient"])
+def test_only_its_own_late_run_does_not_skip_a_client(servers: Cluster, name: str, kind: str, caplog: pytest.LogCaptureFixture) -> None:
+    assert every(kind, name, "ann", started_at=datetime.now(UTC) - timedelta(hours=17))
+    assert not every(kind, name, "bob")
+    until("the skip is logged", lambda: "late or retried" in caplog.text)
+
+    assert not every(kind, name, "ann", min_gap=timedelta(hours=20))
+    assert every(kind, name, "ann")
+    assert not every(kind, name, "ann")
+
+
+def test_a_scheduled_time_in_the_future_counts_as_now(servers: Cluster, name: str) -> None:
+    assert every("Client", name, "ann")
+    assert not every("Client", name, "ann", started_at=datetime.now(UTC) + timedelta(days=2))
+    with pytest.raises(TypeError, match="started_at must be a datetime"):
+        every("Client", name, "ann", started_at=time.time())
 
 
 def test_an_invalid_schedule_runs_nothing(client: raftlock.Client, name: str) -> None:
