@@ -420,7 +420,8 @@ class AsyncLock(LockBase["AsyncGuard"]):
         Run a leader election: acquire the lock, run `work` as the leader, and return its result. If the lock is lost, `work` is
         canceled before another client can become leader, and is started again once the lock is reacquired. `work` runs in its own task.
 
-        While a quota, the lock table, the lock's queue or the leader's disk is full, retry about once a second, up to the lock's `wait`.
+        While no server is reachable, or a quota, the lock table, the lock's queue or the leader's disk is full, retry about once a second,
+        up to the lock's `wait`.
         """
         candidate = self._with_options(candidate=True)
         task = current_task()

@@ -371,7 +371,8 @@ class Lock(LockBase["Guard"]):
         Threads cannot be interrupted, so `work` must call `guard.check()`, which raises `LockLost`, before each step. Send the fencing
         token, `guard.token`, with the leader's writes.
 
-        While a quota, the lock table, the lock's queue or the leader's disk is full, retry about once a second, up to the lock's `wait`.
+        While no server is reachable, or a quota, the lock table, the lock's queue or the leader's disk is full, retry about once a second,
+        up to the lock's `wait`.
         """
         candidate = self._with_options(candidate=True)
         while True:

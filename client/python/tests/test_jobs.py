@@ -135,3 +135,19 @@ def test_lead_outlasts_a_full_quota(one_lock_only: list[str], with_asyncio: bool
             until("the candidate is rejected", lambda: "k: cannot join the election yet" in caplog.text or led.done())
         assert led.result() == 7
         assert "k: cannot join the election yet" in caplog.text
+
+
+@pytest.mark.parametrize("kind", ["Client", "AsyncClient"])
+def test_lead_waits_for_a_server_that_starts_later(rig: Rig, kind: str, caplog: pytest.LogCaptureFixture) -> None:
+    ports = [rig.port() for _ in range(3)]
+    lock = getattr(raftlock, kind)(f"127.0.0.1:{ports[0]}", connect_timeout=0.5).lock("k", wait=WAIT_SECONDS)
+
+    def lead() -> object:
+        led = lock.lead(lambda _: 7)
+        return asyncio.run(led) if kind == "AsyncClient" else led
+
+    with ThreadPoolExecutor(1) as pool:
+        led = pool.submit(lead)
+        until("the first attempt fails", lambda: "k: cannot join the election yet" in caplog.text or led.done())
+        rig.server(ports=ports)
+        assert led.result() == 7
