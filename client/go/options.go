@@ -90,6 +90,7 @@ type terms struct {
 	permits, capacity int
 	metadata          map[string]string
 	minGap            *time.Duration
+	startedAt         *time.Time
 	onSkip            func(time.Duration)
 	run               *scheduledRun // only for Every
 	candidate         *candidate    // only for Lead
@@ -132,8 +133,8 @@ func (t terms) check() error {
 		return invalid(
 			"permits must be between 1 and the capacity, got %d of %d", t.permits, t.capacity,
 		)
-	case t.run == nil && (t.minGap != nil || t.onSkip != nil):
-		return invalid("MinGap and OnSkip can only be used with Every")
+	case t.run == nil && (t.minGap != nil || t.startedAt != nil || t.onSkip != nil):
+		return invalid("MinGap, StartedAt and OnSkip can only be used with Every")
 	}
 	for i, name := range t.names {
 		if err := checkName(name); err != nil {

@@ -2,6 +2,7 @@ package raftlock
 
 import (
 	"cmp"
+	"strings"
 	"time"
 )
 
@@ -10,8 +11,13 @@ import (
 // this option.
 func MinGap(gap time.Duration) Option { return func(t *terms) { t.minGap = &gap } }
 
+// StartedAt sets the time for which this run was scheduled, so that a late or retried run does not
+// cancel the next one. It defaults to the time of the call, as does a time in the future. Only
+// [Client.Every] accepts this option.
+func StartedAt(scheduled time.Time) Option { return func(t *terms) { t.startedAt = &scheduled } }
+
 // OnSkip sets a function that is called if the job is not due, with the time between the start of
-// the last run and this call, or 0 if unknown. Only [Client.Every] accepts this option.
+// the last run and that of this one, or 0 if unknown. Only [Client.Every] accepts this option.
 func OnSkip(report func(sinceLastRun time.Duration)) Option {
 	return func(t *terms) { t.onSkip = report }
 }
@@ -19,22 +25,32 @@ func OnSkip(report func(sinceLastRun time.Duration)) Option {
 // scheduledRun is one call of Every. Only the goroutine of that call uses it.
 type scheduledRun struct {
 	period, minGap time.Duration // a minGap of 0 is the default
-	began          time.Duration
+	began          time.Duration // the time of the call
+	age            time.Duration // how long before the call the run was scheduled
+	// isRepeat means that the first request was skipped because of this owner's own late run.
+	isRepeat bool
 }
 
-func newScheduledRun(period time.Duration, minGap *time.Duration) (*scheduledRun, error) {
+func newScheduledRun(period time.Duration, t terms) (*scheduledRun, error) {
 	if period < time.Second || period > keepMax {
 		return nil, invalid("period must be between 1 second and 366 days, got %v", period)
 	}
 	run := &scheduledRun{period: period.Truncate(time.Millisecond), began: now()}
-	if minGap != nil {
-		if run.minGap = *minGap; run.minGap < time.Millisecond || run.minGap >= run.period {
+	if t.minGap != nil {
+		if run.minGap = *t.minGap; run.minGap < time.Millisecond || run.minGap >= run.period {
 			return nil, invalid(
 				"MinGap must be at least 1 ms and less than the period (%v), got %v",
 				period,
 				run.minGap,
 			)
 		}
+	}
+
+	if t.startedAt != nil {
+		if t.startedAt.IsZero() {
+			return nil, invalid("StartedAt must be the run's scheduled time, got the zero time")
+		}
+		run.age = min(max(time.Since(*t.startedAt), 0), endless)
 	}
 	return run, nil
 }
@@ -44,15 +60,21 @@ func (r *scheduledRun) field() *schedule {
 	if r == nil {
 		return nil
 	}
+
+	minGap := r.minGap
+	if r.isRepeat {
+		minGap = r.period / 2
+	}
 	return &schedule{
 		r.period.Milliseconds(),
-		r.minGap.Milliseconds(),
-		(now() - r.began).Milliseconds(),
+		minGap.Milliseconds(),
+		(r.age + now() - r.began).Milliseconds(),
 	}
 }
 
 // keep returns the retention period for a run that finishes now. The API prescribes this
-// formula, because a request without a schedule sees only the retention period.
+// formula, because a request without a schedule sees only the retention period. It ignores the
+// run's age, or a run older than the gap would leave so short a mark that other hosts repeat it.
 func (r *scheduledRun) keep() time.Duration {
 	return max(cmp.Or(r.minGap, r.period*5/6)-(now()-r.began), r.period/12, time.Second)
 }
@@ -61,4 +83,13 @@ func (r *scheduledRun) keep() time.Duration {
 // is expected: another host has already run the job for this period.
 func (r *scheduledRun) isUnexpectedSkip(sinceLastRun time.Duration) bool {
 	return r != nil && sinceLastRun > r.period/2
+}
+
+// followsOwnLateRun reports whether a skip is due to a late run of the previous period by owner. A
+// host never fires twice in one period, so the job is then due. An explicit gap always applies.
+func (r *scheduledRun) followsOwnLateRun(skip *BusyError, owner string) bool {
+	// A server with an ACL file reports an owner as PRINCIPAL/OWNER.
+	_, withoutPrincipal, _ := strings.Cut(skip.Holder, "/")
+	isOwn := skip.Holder == owner || withoutPrincipal == owner
+	return isOwn && r.isUnexpectedSkip(skip.sinceLastRun) && r.minGap == 0
 }

@@ -52,10 +52,12 @@ func (c *Client) Once(
 	return c.runUnlessDone(ctx, t, work, func() time.Duration { return keep })
 }
 
-// Every runs one period of a periodic job. Call it on every host each time the job is scheduled; it
-// starts no timer. The job is due if the last successful run started at least the minimum gap
-// ([MinGap]) before this call, however long that run took. period must be between 1 second and 366
-// days. A skip is logged as a warning if the last run started more than half a period ago.
+// Every runs one period of a periodic job. Call it on every host, once each time the job is
+// scheduled; it starts no timer. period must be between 1 second and 366 days.
+//
+// The job is due if the last successful run started at least the minimum gap ([MinGap]) before this
+// one ([StartedAt]), however long that run took. Without MinGap, half a period is enough if the last
+// run had the same [Config.Owner]. A skip after more than half a period is logged as a warning.
 //
 // All hosts must fire at the same time, as with cron. To run a job at an interval instead, use a
 // loop inside [Client.Lead]. Leadership ends when the work returns, so do not move that loop to
@@ -66,7 +68,7 @@ func (c *Client) Every(
 	ctx context.Context, name string, period time.Duration, work Work, options ...Option,
 ) (ran bool, err error) {
 	t := c.newTerms(name, options)
-	if t.run, err = newScheduledRun(period, t.minGap); err != nil {
+	if t.run, err = newScheduledRun(period, t); err != nil {
 		return false, err
 	} else if !t.isMarkable() {
 		return false, invalid("Every requires an exclusive lock with a single name")
@@ -81,22 +83,21 @@ func (c *Client) runUnlessDone(
 ) (ran bool, err error) {
 	t.marksDone = true
 	lock, err := c.holdForWork(ctx, t)
-	var busy *BusyError
-	if errors.As(err, &busy) && busy.kind == ErrDone {
-		c.events.report(Event{Kind: EventSkipped, Names: t.names}, c.events.isVerbose())
-		if t.run.isUnexpectedSkip(busy.sinceLastRun) {
-			c.events.logger().Warn("raftlock: job skipped, although its last run is over half a period old; "+
-				"all hosts must fire at the same time; for an interval, run a loop inside Lead; "+
-				"if scheduled runs start late, lower MinGap",
-				"lock", busy.Name, "owner", busy.Holder, "last_run", busy.sinceLastRun)
+	if skip := asSkip(err); skip != nil && t.run.followsOwnLateRun(skip, c.owner) {
+		t.run.isRepeat = true
+		if t.wait < endless {
+			t.wait = max(t.wait-(now()-t.run.began), 0).Truncate(time.Millisecond)
 		}
-		if t.onSkip != nil {
-			t.onSkip(busy.sinceLastRun)
-		}
+		lock, err = c.holdForWork(ctx, t)
+	}
+
+	if skip := asSkip(err); skip != nil {
+		c.reportSkip(t, skip)
 		return false, nil
 	} else if err != nil {
 		return false, err
 	}
+
 	return true, lock.run(work, func() error {
 		if lock.mayHaveStoppedEarly() {
 			return fmt.Errorf(
@@ -107,6 +108,28 @@ func (c *Client) runUnlessDone(
 		}
 		return lock.Finish(context.Background(), keep())
 	})
+}
+
+// asSkip returns err if it reports a done mark, and otherwise nil.
+func asSkip(err error) *BusyError {
+	var busy *BusyError
+	if errors.As(err, &busy) && busy.kind == ErrDone {
+		return busy
+	}
+	return nil
+}
+
+func (c *Client) reportSkip(t terms, skip *BusyError) {
+	c.events.report(Event{Kind: EventSkipped, Names: t.names}, c.events.isVerbose())
+	if t.run.isUnexpectedSkip(skip.sinceLastRun) {
+		c.events.logger().Warn("raftlock: job skipped, although its last run is over half a period old; "+
+			"all hosts must fire at the same time; for an interval, run a loop inside Lead; "+
+			"if the last run was late or retried, pass each run's scheduled time as StartedAt",
+			"lock", skip.Name, "owner", skip.Holder, "last_run", skip.sinceLastRun)
+	}
+	if t.onSkip != nil {
+		t.onSkip(skip.sinceLastRun)
+	}
 }
 
 // mayHaveStoppedEarly reports whether the lock is still held by work that may have seen its context

@@ -124,6 +124,8 @@ func (t *task) parse(verb string, words []string) error {
 			t.keep = span
 		case "period":
 			t.period = span
+		case "age":
+			t.options = append(t.options, raftlock.StartedAt(time.Now().Add(-span)))
 		case "gap":
 			t.options = append(t.options, raftlock.MinGap(span))
 		default:
