@@ -75,6 +75,7 @@ public final class Driver {
     private Thread waiter;
     private boolean isCancelled;
     private boolean isStubborn;
+    private boolean isQuiet;
     private Duration keep = Duration.ofHours(1);
     private Duration period = Duration.ZERO;
     private Duration gap;
@@ -373,6 +374,11 @@ public final class Driver {
             if (!(isStubborn ? outcome.join() : outcome.get())) {
                 throw new IOException("told to fail");
             }
+        } catch (InterruptedException told) {
+            if (!isQuiet) {
+                throw told;
+            }
+            Thread.currentThread().interrupt();
         } finally {
             synchronized (this) {
                 waiter = null;
@@ -444,7 +450,11 @@ public final class Driver {
             switch (parts[0]) {
                 case "ttl" -> request = request.ttl(millis(parts[1]));
                 case "wait" -> request = request.waitAtMost(millis(parts[1]));
-                case "stubborn" -> isStubborn = true;
+                case "stubborn" -> {
+                    isStubborn = true;
+                    request = request.withoutInterrupt();
+                }
+                case "quiet" -> isQuiet = true;
                 case "keep" -> keep = millis(parts[1]);
                 case "period" -> period = millis(parts[1]);
                 case "gap" -> gap = millis(parts[1]);

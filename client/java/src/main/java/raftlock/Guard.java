@@ -289,16 +289,22 @@ public final class Guard implements AutoCloseable {
     }
 
     /**
-     * Called after the work of `once` or `every` has returned. Work that saw the client close may
-     * have stopped early, so it is not marked done.
+     * Called after the work of `once` or `every` has returned. Work that was told to stop may have
+     * stopped early, so it is not marked done.
      */
     void finishJob(long keep) {
-        if (hasReportedClose && !isMarkedDone) {
+        // The work may have swallowed this guard's interrupt, so the flag alone is not enough.
+        boolean wasInterrupted =
+                interruption.get() != null || Thread.currentThread().isInterrupted();
+        boolean wasToldToStop = wasInterrupted || hasReportedClose;
+        if (wasToldToStop && !isEnded.get()) {
             resign();
+            var why = client.isClosed() ? "the client was closed" : "its thread was interrupted";
             throw new RaftLockException(
                     Kind.MAY_RUN_AGAIN,
-                    "the client was closed and the work was told to stop; it may run again",
-                    null);
+                    "the job may run again, because "
+                            + why
+                            + " before it returned; if it completes regardless, call guard.finish as its last step");
         }
         finish(keep);
     }

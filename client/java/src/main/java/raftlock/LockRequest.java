@@ -282,9 +282,10 @@ public final class LockRequest {
      * callers wait, and one of them takes over if the work throws. The lock must be exclusive and
      * have a single name.
      *
-     * <p>If {@link Guard#isHeld()} or {@link Guard#check()} has reported that the client was
-     * closed, the work may have stopped early. The lock is then released without a done mark,
-     * unless the work has called {@link Guard#finish}.
+     * <p>Work that was interrupted, or that learned from {@link Guard#isHeld()} or {@link
+     * Guard#check()} that the client was closed, may have stopped early. Even if it returns
+     * normally, the lock is then released without a done mark, unless the work has called {@link
+     * Guard#finish}.
      *
      * @param <E> the exception type that the work throws
      * @param keep the retention period of the done mark, from 1 second to 366 days

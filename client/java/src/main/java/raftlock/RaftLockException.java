@@ -16,8 +16,8 @@ public class RaftLockException extends RuntimeException {
         /** The lock is marked done, for example by {@link LockRequest#once}. */
         DONE,
         /**
-         * The work passed to {@link LockRequest#once} or {@code every} completed, but the done mark
-         * was not confirmed.
+         * The work passed to {@link LockRequest#once} or {@code every} returned, but it had been
+         * told to stop, or the done mark was not confirmed.
          */
         MAY_RUN_AGAIN,
         /** No server could serve the request in time. */

@@ -195,6 +195,7 @@ final class GuardChecks {
                             int renewals = server.calls("Renew").size();
                             until(() -> server.calls("Renew").size() > renewals);
                             equal(List.of(), server.calls("Unlock"));
+                            guard.finish(TTL);
                         });
         equal(List.of("12000"), server.seen("Unlock", "keepMs"));
         fails(Kind.CLOSED, "", () -> client.lock("a").acquire());
@@ -217,6 +218,38 @@ final class GuardChecks {
                     guard.finish(TTL);
                 });
         equal(List.of("", "12000"), server.seen("Unlock", "keepMs"));
+    }
+
+    static void aJobThatTheCloseInterruptedIsNotDone(FakeServer server) throws Exception {
+        for (boolean restoresFlag : List.of(true, false)) {
+            var client = server.defaultClient();
+            LockRequest.Work<RuntimeException> job =
+                    guard -> {
+                        spawn(client::close);
+                        until(Thread::interrupted);
+                        if (restoresFlag) {
+                            Thread.currentThread().interrupt();
+                        }
+                    };
+            fails(Kind.MAY_RUN_AGAIN, "finish", () -> client.lock("a").once(TTL, job));
+            equal(false, Thread.interrupted());
+        }
+        equal(List.of(""), server.seen("Unlock", "keepMs"));
+    }
+
+    static void aJobThatItsExecutorInterruptedIsNotDone(FakeServer server) throws Exception {
+        var request = server.defaultClient().lock("a");
+        fails(
+                Kind.MAY_RUN_AGAIN,
+                "interrupted",
+                () -> request.every(TTL, guard -> Thread.currentThread().interrupt()));
+        equal(true, Thread.interrupted());
+        equal(List.of(""), server.seen("Unlock", "keepMs"));
+    }
+
+    static void aJobThatCannotHaveSeenTheCloseIsDone(FakeServer server) throws Exception {
+        runThroughClose(server, guard -> {});
+        equal(List.of("3600000"), server.seen("Unlock", "keepMs"));
     }
 
     private static void runThroughClose(FakeServer server, LockRequest.Work<Exception> rest)
