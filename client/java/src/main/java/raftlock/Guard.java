@@ -61,6 +61,7 @@ public final class Guard implements AutoCloseable {
     private final AtomicBoolean isEnded = new AtomicBoolean();
     private volatile long closeListener;
     private volatile boolean isMarkedDone;
+    private volatile boolean isLeftToExpire;
 
     /**
      * Whether `extend` has thrown a loss, which it also does for a revoked lock that is still held.
@@ -273,6 +274,15 @@ public final class Guard implements AutoCloseable {
         }
     }
 
+    /** Like `close`, but sends no release, because the work may still be running. */
+    void letExpire(Throwable failure) {
+        isLeftToExpire = true;
+        if (end(failure)) {
+            hold.reportReleased();
+            abandon();
+        }
+    }
+
     boolean wasLost() {
         return lost.isDone() || wasRefused;
     }
@@ -406,7 +416,7 @@ public final class Guard implements AutoCloseable {
             signal(loss);
             hold.awaitReport(); // The loss must precede the holder's next event.
         }
-        boolean releases = loss == null || hold.isReleasableAfter(loss);
+        boolean releases = loss == null || !isLeftToExpire && hold.isReleasableAfter(loss);
         if (releases) {
             client.finishBeforeClose(released);
         }

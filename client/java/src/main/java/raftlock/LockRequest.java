@@ -257,23 +257,25 @@ public final class LockRequest {
     }
 
     /**
-     * Like {@link #run}, for work that returns a value. Logs a warning if the value is a pending
-     * future, whose work continues without the lock.
+     * Like {@link #run}, for work that returns a value. If the value is a pending {@link Future} or
+     * {@code CompletionStage}, waits for it with the lock held. After a loss, an interrupt or
+     * {@link RaftLock#close()}, the wait ends and the lock is left to expire. A future that is not
+     * a {@code CompletionStage} is then canceled.
      *
      * @param <T> the type of the value
      * @param work the task to run, which is interrupted if the lock is lost
      * @return the value, provided that the lock was held until the work finished
+     * @throws RaftLockException of kind {@code INVALID} if the value is the future of a delayed or
+     *     periodic task, which is canceled
      * @throws Exception as for {@link #run}
      */
     public <T> T call(Callable<T> work) throws Exception {
         var result = new AtomicReference<T>();
-        run(guard -> result.set(work.call()));
-        if (result.get() instanceof Future<?> future && !future.isDone()) {
-            client.events.warn(
-                    String.join(", ", names)
-                            + ": the work returned a pending future, which continues without the lock;"
-                            + " wait for the future in the work, or use acquireAsync()");
-        }
+        run(
+                guard -> {
+                    result.set(work.call());
+                    ReturnedFuture.await(result.get(), guard);
+                });
         return result.get();
     }
 

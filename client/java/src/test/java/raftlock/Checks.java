@@ -85,6 +85,7 @@ final class Checks {
                                 LeaseChecks.class,
                                 QueryChecks.class,
                                 ReleaseChecks.class,
+                                ReturnedFutureChecks.class,
                                 ServerOrderChecks.class,
                                 SettingsChecks.class,
                                 TestSupportChecks.class));

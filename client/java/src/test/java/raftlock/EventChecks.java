@@ -80,13 +80,6 @@ final class EventChecks {
         untilLogged("WARNING the event hook failed on Acquired[names=[a]");
     }
 
-    static void aFutureThatOutlivesItsLockIsLogged(FakeServer server) throws Exception {
-        try (var client = Checks.patient(RaftLock.builder().endpoints(server.endpoint()))) {
-            client.lock("deferred").call(CompletableFuture::new);
-        }
-        untilLogged("WARNING deferred: the work returned a pending future");
-    }
-
     static void aLossIsLoggedWithTheLastErrorWhileTheHookBlocks(FakeServer server)
             throws Exception {
         var client =
