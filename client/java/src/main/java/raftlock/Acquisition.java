@@ -101,8 +101,8 @@ final class Acquisition {
             client.checkOpen();
             names.forEach(Sizes::checkName);
             Sizes.checkMetadata(options.metadata);
-            if (waitEnd != 0) {
-                warnOfNesting();
+            if (options.wait == Background.NEVER && !options.isAsync) {
+                rejectNesting();
             }
             // The response to the last long poll arrives after the wait has ended. Even a short
             // wait gets the full connect timeout.
@@ -149,22 +149,19 @@ final class Acquisition {
     }
 
     /**
-     * Warns if the thread already holds the lock. Code ported from Redisson or Curator expects
-     * reentrancy, and would hang silently.
+     * Throws if the thread already holds the lock. Code ported from Redisson or Curator expects
+     * reentrancy, and would block the lock permanently.
      */
-    private void warnOfNesting() {
+    private void rejectNesting() {
         for (var name : names) {
             var guard = client.exclusiveGuards.get(name);
-            if (guard == null || !guard.belongsToThisThread()) {
+            if (guard == null || !guard.isHeldByThisThread()) {
                 continue;
             }
-            client.events.warn(
-                    "thread "
-                            + Thread.currentThread().getName()
-                            + " is waiting for lock "
+            throw RaftLockException.invalid(
+                    "this thread already holds lock "
                             + name
-                            + ", which it already holds;"
-                            + " guards are not reentrant, so use asLock() for nested acquisition");
+                            + ", so waiting for it would deadlock; use asLock() for nested acquisition, or withoutInterrupt() for a guard that another thread closes");
         }
     }
 

@@ -86,7 +86,7 @@ public final class Guard implements AutoCloseable {
         var guard = new Guard(client, hold);
         guard.closeListener = client.tellAtClose(guard::clientCloses);
         hold.reportAcquired(asked);
-        if (guard.interrupts != null && hold.options.isExclusive()) {
+        if (guard.interrupts != null && hold.options.renews && hold.options.isExclusive()) {
             hold.names.forEach(name -> client.exclusiveGuards.put(name, guard));
         }
         if (hold.limit < Background.NEVER) {
@@ -289,6 +289,10 @@ public final class Guard implements AutoCloseable {
 
     boolean belongsToThisThread() {
         return holder == Thread.currentThread();
+    }
+
+    boolean isHeldByThisThread() {
+        return belongsToThisThread() && loss() == null;
     }
 
     /** Like `close`, but does not throw if the servers report that the lock was not held. */

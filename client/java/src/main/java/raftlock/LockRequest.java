@@ -193,6 +193,8 @@ public final class LockRequest {
      *
      * @return the guard, for use in a try-with-resources statement
      * @throws NotAcquiredException if the wait times out
+     * @throws RaftLockException of kind {@code INVALID} if there is no maximum wait, and this
+     *     thread already holds the lock exclusively
      * @throws InterruptedException if the thread is interrupted, in which case the request leaves
      *     the queue
      */

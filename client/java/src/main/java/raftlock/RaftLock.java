@@ -47,8 +47,8 @@ public final class RaftLock implements LockClient, AutoCloseable {
     final Map<NamedLock.Key, NamedLock.Entry> reentries = new ConcurrentHashMap<>();
 
     /**
-     * The exclusive guards that belong to a thread, by lock name. Only for the warning about nested
-     * acquisition. Takes no monitor.
+     * The exclusive, renewed guards that interrupt a thread, by lock name. Only for detecting
+     * nested acquisition. Takes no monitor.
      */
     final Map<String, Guard> exclusiveGuards = new ConcurrentSkipListMap<>();
 

@@ -11,7 +11,7 @@ import java.util.concurrent.atomic.AtomicLong;
  * fencing token until you {@link #deny} a lock name. Requests, guards, interrupts and events are
  * those of the real client.
  *
- * <p>The stub has no lock table: it also grants a lock that is already held, remembers no done
+ * <p>The stub has no lock table: it also grants a lock that another thread holds, remembers no done
  * marks, and throws {@link UnsupportedOperationException} from methods that inspect, watch or
  * revoke locks. To test those, use {@link RaftLockTestServer}. Leases and maximum hold times run on
  * the real clock, so call {@link #lose} to simulate an expired lease.

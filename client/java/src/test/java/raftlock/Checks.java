@@ -83,6 +83,7 @@ final class Checks {
                                 JobChecks.class,
                                 LeaderChecks.class,
                                 LeaseChecks.class,
+                                NestingChecks.class,
                                 QueryChecks.class,
                                 ReleaseChecks.class,
                                 ReturnedFutureChecks.class,

@@ -142,12 +142,6 @@ final class EventChecks {
         equal(false, LOG.stream().anyMatch(line -> line.contains("skipped punctual")));
     }
 
-    static void aNestedAcquisitionIsLogged(FakeServer server) throws Exception {
-        var request = server.client().lock("nested");
-        request.run(outer -> request.run(Guard::check));
-        untilLogged("waiting for lock nested, which it already holds");
-    }
-
     private static void untilLogged(String words) {
         until(() -> LOG.stream().anyMatch(line -> line.contains(words)));
     }
