@@ -121,7 +121,7 @@ final class Acquisition {
                 client.await(releases);
             }
             obstacle = Collections.min(names, ORDER);
-            while (!roundWithCapacity(deadline)) {
+            while (!retriedRound(deadline)) {
                 boolean hasGrants = leases.stream().anyMatch(lease -> lease.token != 0);
                 var returned = giveBack();
                 if (hasGrants) {
@@ -165,15 +165,15 @@ final class Acquisition {
         }
     }
 
-    /** Runs one round. For `lead`, retries it while the cluster rejects it for lack of capacity. */
-    private boolean roundWithCapacity(LongSupplier deadline) throws InterruptedException {
+    /** Runs one round. For `lead`, retries it while the cluster is unavailable or full. */
+    private boolean retriedRound(LongSupplier deadline) throws InterruptedException {
         while (true) {
             try {
                 return round(deadline);
             } catch (RaftLockException error) {
-                if (candidate == null
-                        || !Candidate.isOutOfCapacity(error)
-                        || Background.now() >= waitEnd) {
+                boolean isTemporary =
+                        error.kind() == Kind.UNAVAILABLE || Candidate.isOutOfCapacity(error);
+                if (candidate == null || !isTemporary || Background.now() >= waitEnd) {
                     throw error;
                 }
                 giveBack();

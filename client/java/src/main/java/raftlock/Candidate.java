@@ -3,7 +3,7 @@ package raftlock;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 
-/** One call of `lead`, which keeps trying while the cluster has no capacity for its request. */
+/** One call of `lead`, which keeps trying while the cluster is unavailable or full. */
 final class Candidate {
     /**
      * The average pause between attempts. Capacity returns when other clients release locks or an

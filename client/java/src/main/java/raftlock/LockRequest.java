@@ -354,9 +354,9 @@ public final class LockRequest {
      * is lost, waits for the work to finish, reacquires the lock, and runs the work again. To stop
      * from another thread, close the client.
      *
-     * <p>While a quota, the lock table, the lock's queue or the leader's disk is full, retries
-     * about once a second, within {@link #waitAtMost}, and logs the reason to the {@code raftlock}
-     * {@link System.Logger} once a minute.
+     * <p>While no server responds, or a quota, the lock table, the lock's queue or the leader's
+     * disk is full, retries about once a second, within {@link #waitAtMost}, and logs the reason to
+     * the {@code raftlock} {@link System.Logger} once a minute.
      *
      * @param <E> the exception type that the work throws
      * @param work the leader's task, which is interrupted if the lock is lost

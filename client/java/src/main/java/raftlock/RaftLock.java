@@ -353,7 +353,8 @@ public final class RaftLock implements LockClient, AutoCloseable {
         /**
          * Sets how long a call looks for a server before it fails with {@code UNAVAILABLE}. The
          * default is 5 seconds. Calls that wait for a lock keep trying for their maximum wait,
-         * provided that the client has reached a server before.
+         * provided that the client has reached a server before. {@link LockRequest#lead} always
+         * does.
          *
          * @param timeout the timeout, at least 1 ms
          * @return this builder

@@ -142,7 +142,11 @@ final class EventChecks {
         equal(false, LOG.stream().anyMatch(line -> line.contains("skipped punctual")));
     }
 
+    static boolean wasLogged(String words) {
+        return LOG.stream().anyMatch(line -> line.contains(words));
+    }
+
     private static void untilLogged(String words) {
-        until(() -> LOG.stream().anyMatch(line -> line.contains(words)));
+        until(() -> wasLogged(words));
     }
 }

@@ -10,10 +10,13 @@ import static raftlock.FakeServer.YES;
 
 import raftlock.RaftLockException.Kind;
 
+import java.net.InetAddress;
+import java.net.UnknownHostException;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.logging.Logger;
 
 /** Periodic jobs and leader election, with servers that are out of capacity. */
@@ -124,6 +127,46 @@ final class JobChecks {
         until(() -> server.seen("Lock", "resourceId").contains("DISK_LOW"));
         client.close();
         candidate.get();
+    }
+
+    static void leadWaitsForAServerThatStartsLate(FakeServer server) throws Exception {
+        var isUp = new AtomicBoolean();
+        var client =
+                RaftLock.builder()
+                        .endpoints("late:" + server.port())
+                        .resolver(
+                                host -> {
+                                    if (!isUp.get()) {
+                                        throw new UnknownHostException(host);
+                                    }
+                                    return InetAddress.getAllByName("127.0.0.1");
+                                })
+                        .build();
+        var request = client.lock("early");
+        var candidate = spawn(() -> request.lead(Guard::check));
+        var impatient =
+                spawn(
+                        () ->
+                                fails(
+                                        Kind.UNAVAILABLE,
+                                        "late",
+                                        () ->
+                                                request.waitAtMost(Duration.ofSeconds(1))
+                                                        .lead(Guard::check)));
+
+        until(
+                () ->
+                        candidate.isDone()
+                                || EventChecks.wasLogged(
+                                        "election for early: cluster unavailable"));
+        impatient.get();
+        isUp.set(true);
+        candidate.get();
+    }
+
+    static void leadDoesNotRetryDeniedCredentials(FakeServer server) throws Exception {
+        server.on("Lock", (request, count) -> "{'code':'unauthenticated'}");
+        fails(Kind.DENIED, "", () -> server.defaultClient().lock("a").lead(Guard::check));
     }
 
     private static String full(String reason) {
