@@ -11,7 +11,7 @@ final class AsyncAcquisition {
     private AsyncAcquisition() {}
 
     static CompletableFuture<Guard> start(Acquisition acquisition) {
-        var result = new CompletableFuture<Guard>();
+        var result = new AcquisitionStage<Guard>();
         // Another thread completes the result, so that the interrupt that cancels this task cannot
         // reach a dependent stage.
         var task =
@@ -31,9 +31,9 @@ final class AsyncAcquisition {
         return result;
     }
 
-    private static void deliver(Guard guard, CompletableFuture<Guard> result) {
+    private static void deliver(Guard guard, AcquisitionStage<Guard> result) {
         try {
-            if (!result.complete(guard)) {
+            if (!result.offer(guard)) {
                 guard.close();
             }
         } catch (LockLostException lost) {

@@ -204,9 +204,9 @@ public final class LockRequest {
 
     /**
      * Like {@link #acquire()}, without blocking. The guard interrupts no thread, so use {@link
-     * Guard#onLost}. After {@code cancel} or {@code orTimeout} on this future, the request leaves
-     * the queue and a late grant is released. Canceling a dependent stage has no such effect, and
-     * neither does a {@code get} that times out or is interrupted.
+     * Guard#onLost}. If this future or a stage that depends on it is canceled or times out, or a
+     * {@code get} on either times out or is interrupted, the request leaves the queue and a late
+     * grant is released. To poll, use {@code isDone}.
      *
      * @return the future guard, which is completed on one of the client's threads
      */

@@ -16,10 +16,16 @@ import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ExecutionException;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.TimeoutException;
 
 /** Java conventions: the JDK's Lock interface, CompletableFuture and toString. */
 final class ConventionChecks {
+    private interface GiveUp {
+        void on(CompletableFuture<Guard> future) throws Exception;
+    }
+
     private ConventionChecks() {}
 
     static void aLockIsReentrantPerClientAndThread(FakeServer server) throws Exception {
@@ -105,6 +111,65 @@ final class ConventionChecks {
         server.on("Lock", (request, count) -> request.text("resourceId").equals("busy") ? NO : YES);
         var busy = server.client().lock("busy").waitAtMost(Duration.ZERO).acquireAsync();
         equal(NotAcquiredException.class, busy.handle((guard, error) -> error.getClass()).get());
+    }
+
+    static void givingUpOnAnyStageLeavesTheQueue(FakeServer server) throws Exception {
+        server.on("Lock", (request, count) -> never());
+        var unit = TimeUnit.MILLISECONDS;
+        List<GiveUp> ways =
+                List.of(
+                        future -> throwsA(TimeoutException.class, () -> future.get(1, unit)),
+                        future ->
+                                throwsA(
+                                        TimeoutException.class,
+                                        () -> future.thenAccept(Guard::close).get(1, unit)),
+                        future ->
+                                throwsA(
+                                        ExecutionException.class,
+                                        future.thenAccept(Guard::close).orTimeout(1, unit)::get),
+                        future ->
+                                future.thenApply(Guard::token).completeOnTimeout(0L, 1, unit).get(),
+                        future -> future.thenAccept(Guard::close).thenRun(() -> {}).cancel(false),
+                        future -> {
+                            Thread.currentThread().interrupt();
+                            throwsA(InterruptedException.class, future::get);
+                        });
+
+        var client = server.defaultClient();
+        for (var way : ways) {
+            var name = "a" + ways.indexOf(way);
+            var future = client.lock(name).acquireAsync();
+            until(() -> server.seen("Lock", "resourceId").contains(name));
+            way.on(future);
+            until(() -> server.seen("Unlock", "resourceId").contains(name));
+            equal(true, future.isCancelled());
+        }
+    }
+
+    static void aTimeoutAfterTheGrantLeavesTheGuardAlone(FakeServer server) throws Exception {
+        var future = server.defaultClient().lock("a").acquireAsync();
+        var guard = future.get();
+        var work = future.thenCompose(held -> new CompletableFuture<Void>());
+        throwsA(TimeoutException.class, () -> work.get(1, TimeUnit.MILLISECONDS));
+        equal(false, work.isDone());
+        work.cancel(false);
+        guard.check();
+    }
+
+    static void aGrantThatRacesWithAnInterruptKeepsTheInterrupt(FakeServer unused)
+            throws Exception {
+        var stub = new RaftLockStub();
+        for (int round = 0; round < 200; round++) {
+            var future = stub.lock("a").acquireAsync();
+            Thread.currentThread().interrupt();
+            try {
+                future.get(1, TimeUnit.HOURS).close();
+                equal(true, Thread.interrupted());
+            } catch (InterruptedException first) {
+                equal(true, future.isCancelled());
+            }
+        }
+        until(() -> !stub.isHeld("a"));
     }
 
     static void aGrantThatRacesWithCancellationIsReleased(FakeServer server) throws Exception {
