@@ -78,6 +78,11 @@ final class Failure extends Exception {
         return reason.equals("RATE_LIMITED");
     }
 
+    /** Whether the server executed nothing, because it is alone in its cluster. */
+    boolean isSingleServer() {
+        return reason.equals("SINGLE_SERVER");
+    }
+
     Kind kind() {
         return switch (code) {
             case SILENT, "unavailable", "deadline_exceeded", "aborted", "canceled" ->

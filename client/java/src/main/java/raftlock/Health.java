@@ -285,7 +285,8 @@ final class Health {
                         open.post("GetLock", cluster.credentials.cachedToken(), request, null);
                 linger.cancel(false);
                 responded();
-                if (!response.cluster().isEmpty()) {
+                boolean isAlone = !response.isOk() && response.failure().isSingleServer();
+                if (!response.cluster().isEmpty() && !isAlone) {
                     cluster.reached();
                 }
                 response.json();

@@ -109,7 +109,7 @@ final class LeaderSearch {
      * Reads a lock without forwarding, which succeeds only on the leader. Uses its own connection,
      * so that no call is affected.
      */
-    private static Response probeLeader(Cluster cluster, Server server, String name) {
+    static Response probeLeader(Cluster cluster, Server server, String name) {
         if (server.address == null) {
             return NO_RESPONSE;
         }
@@ -121,7 +121,12 @@ final class LeaderSearch {
         var timer = Background.at(Background.now() + Call.ATTEMPT_TIMEOUT, connection::close);
         try {
             connection.headers = "raftlock-no-forward: 1\r\n";
-            connection.open();
+            cluster.setup.begin();
+            try {
+                connection.open();
+            } finally {
+                cluster.setup.end();
+            }
             server.health.connected(connection.roundTrip());
 
             // The fencing token keeps the response small.

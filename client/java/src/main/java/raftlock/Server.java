@@ -60,6 +60,9 @@ final class Server {
 
     private final Cluster cluster;
 
+    /** Null unless the server has reported that it is alone. */
+    private Survey survey;
+
     Server(Cluster cluster, Endpoint endpoint, InetAddress address) {
         this.cluster = cluster;
         this.endpoint = endpoint;
@@ -81,6 +84,7 @@ final class Server {
         var tls = cluster.credentials.tls();
         var connection = idle.take(tls);
         if (connection != null) {
+            connection.headers = cluster.requestHeaders();
             return connection;
         }
         cluster.setup.begin();
@@ -89,6 +93,7 @@ final class Server {
             dialling.accept(connection);
             connection.open();
             health.connected(connection.roundTrip());
+            connection.headers = cluster.requestHeaders();
             return connection;
         } catch (IOException | GeneralSecurityException | RuntimeException error) {
             if (connection != null) {
@@ -98,6 +103,15 @@ final class Server {
         } finally {
             cluster.setup.end();
         }
+    }
+
+    /** Starts a survey, unless there is already one for this cluster ID. */
+    synchronized Survey survey(String clusterId, String name) {
+        if (survey == null || !survey.clusterId.equals(clusterId)) {
+            survey = new Survey(cluster, this, clusterId, name);
+            survey.start();
+        }
+        return survey;
     }
 
     boolean takesBatches() {

@@ -20,7 +20,7 @@ final class SetupTime {
         }
     }
 
-    private final long connectTimeout;
+    final long connectTimeout;
 
     /** Callers read it without the monitor. */
     private volatile Clock clock = new Clock(0, 0, 0, false);

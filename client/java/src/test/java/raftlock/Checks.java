@@ -89,6 +89,7 @@ final class Checks {
                                 ReturnedFutureChecks.class,
                                 ServerOrderChecks.class,
                                 SettingsChecks.class,
+                                SingleServerChecks.class,
                                 TestSupportChecks.class));
         if (Boolean.getBoolean("unary")) {
             return suites;

@@ -17,6 +17,7 @@ import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.LinkedBlockingQueue;
+import java.util.concurrent.atomic.AtomicInteger;
 
 /**
  * A fake server with scripted responses, written as JSON with single quotes. A method without a
@@ -40,6 +41,9 @@ final class FakeServer {
     /** Ends a scripted response that stays open, like that of a real Watch. */
     static final String STAY_OPEN = FLUSH + " ";
 
+    private static final String SINGLE_SERVER =
+            "{'code':'failed_precondition','details':[{'debug':{'reason':'SINGLE_SERVER'}}]}";
+
     interface Script {
         /**
          * Returns the body, optionally preceded by an HTTP status, or null to close the connection.
@@ -50,6 +54,12 @@ final class FakeServer {
 
     volatile String cluster = "ours";
     volatile String authorization;
+
+    /** Whether this server is the only member of its cluster. */
+    volatile boolean isAlone;
+
+    /** The number of requests with the header `raftlock-no-single-server`. */
+    final AtomicInteger requestsWithHeader = new AtomicInteger();
 
     private final HttpServer http = HttpServer.create(new InetSocketAddress("127.0.0.1", 0), 512);
     private final ExecutorService threads = Executors.newCachedThreadPool();
@@ -155,8 +165,12 @@ final class FakeServer {
         var method = exchange.getRequestURI().getPath().split("/")[2];
         var request = Json.parse(new String(exchange.getRequestBody().readAllBytes(), UTF_8));
         authorization = exchange.getRequestHeaders().getFirst("authorization");
+        boolean hasHeader = exchange.getRequestHeaders().containsKey("raftlock-no-single-server");
+        if (hasHeader) {
+            requestsWithHeader.incrementAndGet();
+        }
         try {
-            var text = run(method, request);
+            var text = hasHeader && isAlone ? SINGLE_SERVER : run(method, request);
             if (method.equals("Batch") && SPLIT.equals(text)) {
                 split(exchange, request.get("operations").items());
             } else if (text != null) {
