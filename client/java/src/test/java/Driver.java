@@ -24,6 +24,7 @@ import java.security.GeneralSecurityException;
 import java.security.KeyStore;
 import java.security.cert.CertificateFactory;
 import java.time.Duration;
+import java.time.Instant;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Locale;
@@ -457,6 +458,7 @@ public final class Driver {
                 case "quiet" -> isQuiet = true;
                 case "keep" -> keep = millis(parts[1]);
                 case "period" -> period = millis(parts[1]);
+                case "age" -> request = request.startedAt(Instant.now().minus(millis(parts[1])));
                 case "gap" -> gap = millis(parts[1]);
                 case "delay" -> request = request.lockDelay(millis(parts[1]));
                 case "max" -> request = request.maxHold(millis(parts[1]));

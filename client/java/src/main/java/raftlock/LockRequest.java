@@ -3,6 +3,7 @@ package raftlock;
 import raftlock.RaftLockException.Kind;
 
 import java.time.Duration;
+import java.time.Instant;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
@@ -182,10 +183,21 @@ public final class LockRequest {
      * the job}
      *
      * @param listener called on the calling thread, with the time between the start of the last run
-     *     and this call, or zero if unknown
+     *     and that of this one, or zero if unknown
      */
     public LockRequest onSkip(Consumer<Duration> listener) {
         return with(copy -> copy.onSkip = Objects.requireNonNull(listener));
+    }
+
+    /**
+     * {@return a copy of this request with the scheduled time of a run of {@link #every(Duration,
+     * Work) every}} The minimum gap then counts from that time instead of from the call, so a late
+     * or retried run does not cause the next one to be skipped.
+     *
+     * @param scheduledTime when the run was due to start; a time in the future counts as now
+     */
+    public LockRequest startedAt(Instant scheduledTime) {
+        return with(copy -> copy.startedAt = Objects.requireNonNull(scheduledTime));
     }
 
     /**
@@ -309,13 +321,14 @@ public final class LockRequest {
     }
 
     /**
-     * Runs one period of a periodic job. Call this on every host each time the job is scheduled; it
-     * starts no timer. The job is due if the last successful run started at least five sixths of
-     * the period before this call, however long that run took. In all other respects, this is like
-     * {@link #once}. A skip is logged as a warning if the last run started more than half a period
-     * ago. All hosts must fire at the same time, as with cron. To run a job at an interval instead,
-     * use a loop inside {@link #lead}. Leadership ends when the work returns, so a job that it
-     * starts with {@code scheduleAtFixedRate} would run without the lock.
+     * Runs one period of a periodic job. Call this once per period on every host; it starts no
+     * timer. The job is due if the last successful run started at least five sixths of the period
+     * before this one, or over half a period if that run had this client's owner name. A run starts
+     * with the call, or at {@link #startedAt}. In all other respects, this is like {@link #once}. A
+     * skip is logged as a warning if the last run started more than half a period ago. All hosts
+     * must fire at the same time, as with cron. To run a job at an interval instead, use a loop
+     * inside {@link #lead}. Leadership ends when the work returns, so a job that it starts with
+     * {@code scheduleAtFixedRate} would run without the lock.
      *
      * @param <E> the exception type that the work throws
      * @param period the interval at which the job is scheduled, from 1 second to 366 days
@@ -327,7 +340,7 @@ public final class LockRequest {
      */
     public <E extends Exception> boolean every(Duration period, Work<E> work)
             throws E, InterruptedException {
-        return runIfDue(new ScheduledRun(Durations.period(period), 0), work);
+        return runIfDue(Durations.period(period), 0, work);
     }
 
     /**
@@ -345,8 +358,7 @@ public final class LockRequest {
      */
     public <E extends Exception> boolean every(Duration period, Duration minGap, Work<E> work)
             throws E, InterruptedException {
-        return runIfDue(
-                new ScheduledRun(Durations.period(period), Durations.minGap(minGap, period)), work);
+        return runIfDue(Durations.period(period), Durations.minGap(minGap, period), work);
     }
 
     /**
@@ -394,9 +406,10 @@ public final class LockRequest {
         return with(copy -> copy.fields.put("marksDone", true)).acquisition();
     }
 
-    private <E extends Exception> boolean runIfDue(ScheduledRun scheduled, Work<E> work)
+    private <E extends Exception> boolean runIfDue(long period, long minGap, Work<E> work)
             throws E, InterruptedException {
         options.requireSingleExclusiveLock(names.size(), "every");
+        var scheduled = new ScheduledRun(period, minGap, options.startedAt);
         boolean ran = runUnlessDone(jobAcquisition().of(scheduled), work, scheduled::keep);
         if (!ran && scheduled.isUnexpectedSkip()) {
             client.events.warn(scheduled.describeSkip(names.get(0)));

@@ -1,6 +1,7 @@
 package raftlock;
 
 import java.time.Duration;
+import java.time.Instant;
 import java.util.HashMap;
 import java.util.Map;
 import java.util.function.Consumer;
@@ -23,6 +24,9 @@ final class Options {
     boolean awaitsRelease = true;
     Consumer<Duration> onSkip = sinceLastRun -> {};
 
+    /** The scheduled time for `every`, or null. */
+    Instant startedAt;
+
     Options copy() {
         var copy = new Options();
         copy.fields.putAll(fields);
@@ -36,6 +40,7 @@ final class Options {
         copy.isAsync = isAsync;
         copy.awaitsRelease = awaitsRelease;
         copy.onSkip = onSkip;
+        copy.startedAt = startedAt;
         return copy;
     }
 

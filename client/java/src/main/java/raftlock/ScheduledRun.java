@@ -1,6 +1,7 @@
 package raftlock;
 
 import java.time.Duration;
+import java.time.Instant;
 import java.util.Map;
 
 /**
@@ -14,24 +15,46 @@ final class ScheduledRun {
 
     private final long began = Background.now();
 
+    /** How long before the call the run was scheduled. */
+    private final long age;
+
     private Duration sinceLastRun = Duration.ZERO;
     private String lastOwner = "";
+    private volatile boolean isGapHalved;
 
-    ScheduledRun(long period, long minGap) {
+    /** `startedAt` is null for a run that starts with the call. */
+    ScheduledRun(long period, long minGap, Instant startedAt) {
         this.period = period;
         this.minGap = minGap;
+        age = startedAt == null ? 0 : Durations.clamped(Duration.between(startedAt, Instant.now()));
     }
 
     /** The schedule for an attempt that is sent now. */
     Map<String, ?> schedule() {
-        long elapsed = Background.now() - began;
-        return Map.of("periodMs", period, "minGapMs", minGap, "elapsedMs", elapsed);
+        long gap = isGapHalved ? period / 2 : minGap;
+        long elapsed = age + Background.now() - began;
+        return Map.of("periodMs", period, "minGapMs", gap, "elapsedMs", elapsed);
     }
 
     /** Records a response which says that the job is not due. */
     void skipped(Json response) {
         sinceLastRun = Duration.ofMillis(response.number("lastRunMs"));
         lastOwner = response.text("holder");
+    }
+
+    /**
+     * Lowers the default gap to half a period if the skip was caused by this owner's own run. A
+     * host never fires twice in one period, so that run was late. Returns whether to ask again.
+     */
+    boolean halveGapAfterLateRun(String owner) {
+        // A server with an ACL file prefixes the owner with its principal.
+        var withoutPrincipal = lastOwner.substring(lastOwner.indexOf('/') + 1);
+        boolean isOwnRun = lastOwner.equals(owner) || withoutPrincipal.equals(owner);
+        if (minGap != 0 || isGapHalved || !isOwnRun || !isUnexpectedSkip()) {
+            return false;
+        }
+        isGapHalved = true;
+        return true;
     }
 
     Duration sinceLastRun() {
@@ -54,7 +77,7 @@ final class ScheduledRun {
                 + ", started "
                 + Durations.format(sinceLastRun)
                 + " ago, which is over half a period; all hosts must fire at the same time; for an interval, run a loop inside lead;"
-                + " if scheduled runs start late, lower minGap";
+                + " if that run was late or retried, pass each run's scheduled time to startedAt";
     }
 
     /**

@@ -13,6 +13,7 @@ import raftlock.RaftLockException.Kind;
 import java.net.InetAddress;
 import java.net.UnknownHostException;
 import java.time.Duration;
+import java.time.Instant;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.CopyOnWriteArrayList;
@@ -82,6 +83,58 @@ final class JobChecks {
         fails(Kind.INVALID, "got 1h", () -> job.every(HOUR, HOUR, guard -> {}));
         fails(Kind.INVALID, "got 0s", () -> job.every(HOUR, Duration.ZERO, guard -> {}));
         fails(Kind.INVALID, "exclusive", () -> job.shared().every(HOUR, guard -> {}));
+    }
+
+    static void everyAsksAgainAfterItsOwnLateRun(FakeServer server) throws Exception {
+        var events = new CopyOnWriteArrayList<LockEvent>();
+        try (var client =
+                RaftLock.builder().endpoints(server.endpoint()).onEvent(events::add).build()) {
+            for (var holder : List.of(client.owner, "billing/" + client.owner)) {
+                server.on(
+                        "Lock",
+                        (request, count) ->
+                                request.get("schedule").number("minGapMs") == 1_800_000
+                                        ? YES
+                                        : done(holder, 40));
+                equal(true, client.lock("a").every(HOUR, guard -> {}));
+            }
+        }
+
+        equal(false, events.stream().anyMatch(LockEvent.Skipped.class::isInstance));
+        var keeps = server.calls("Unlock").stream().map(call -> call.number("keepMs"));
+        equal(true, keeps.allMatch(keep -> keep == 0 || keep > 2_900_000));
+    }
+
+    static void everyAsksAgainOnlyOnceAndOnlyForItsOwnLateRun(FakeServer server) throws Exception {
+        var skips = new ArrayList<Duration>();
+        var client = Checks.patient(RaftLock.builder().endpoints(server.endpoint()).owner("ann"));
+        var job = client.lock("a").onSkip(skips::add);
+
+        server.on("Lock", (request, count) -> done("billing/eu/ann", 40));
+        job.every(HOUR, guard -> {});
+        server.on("Lock", (request, count) -> done("ann", 30));
+        job.every(HOUR, guard -> {});
+        server.on("Lock", (request, count) -> done("ann", 40));
+        job.every(HOUR, Duration.ofMinutes(50), guard -> {});
+        equal(3, server.calls("Lock").size());
+
+        equal(false, job.waitAtMost(Duration.ZERO).every(HOUR, guard -> {}));
+        equal(5, server.calls("Lock").size());
+        equal(0L, server.calls("Lock").get(4).number("waitMs"));
+        equal(4, skips.size());
+    }
+
+    static void aScheduledTimeAgesTheRunButKeepsTheMarkLong(FakeServer server) throws Exception {
+        var job = server.defaultClient().lock("a");
+        job.startedAt(Instant.now().minus(HOUR)).every(HOUR, guard -> {});
+        long elapsed = server.calls("Lock").get(0).get("schedule").number("elapsedMs");
+        equal(true, elapsed >= 3_600_000 && elapsed < 3_700_000);
+        equal(true, server.calls("Unlock").get(0).number("keepMs") > 2_900_000);
+
+        server.calls("Lock").clear();
+        job.startedAt(Instant.MAX).every(HOUR, guard -> {});
+        elapsed = server.calls("Lock").get(0).get("schedule").number("elapsedMs");
+        equal(true, elapsed >= 0 && elapsed < 100_000);
     }
 
     static void leadOutlastsAFullClusterAndSaysWhyOnce(FakeServer server) throws Exception {
@@ -167,6 +220,10 @@ final class JobChecks {
     static void leadDoesNotRetryDeniedCredentials(FakeServer server) throws Exception {
         server.on("Lock", (request, count) -> "{'code':'unauthenticated'}");
         fails(Kind.DENIED, "", () -> server.defaultClient().lock("a").lead(Guard::check));
+    }
+
+    private static String done(String holder, long minutesAgo) {
+        return "{'done':true,'holder':'" + holder + "','lastRunMs':'" + minutesAgo * 60_000 + "'}";
     }
 
     private static String full(String reason) {
