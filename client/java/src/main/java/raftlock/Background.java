@@ -71,11 +71,14 @@ final class Background {
     /** Only tests change this. */
     static long origin = System.nanoTime();
 
+    /** Only tests change this. */
+    static SuspendTime suspended = SuspendTime.ofThisSystem();
+
     private Background() {}
 
     /** Always positive, because other classes use 0 for "long ago" or "not set". */
     static long now() {
-        return CLOCK_OFFSET + (System.nanoTime() - origin) / 1_000_000;
+        return CLOCK_OFFSET + (System.nanoTime() - origin) / 1_000_000 + suspended.total();
     }
 
     /**

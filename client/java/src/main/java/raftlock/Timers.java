@@ -13,6 +13,9 @@ import java.util.concurrent.locks.LockSupport;
  * ScheduledThreadPoolExecutor, it shares no lock with the threads that schedule and cancel tasks.
  */
 final class Timers {
+    /** A sleep stops during a suspend, so this is how late a task can be after a resume. */
+    private static final long SLEEP_MAX = 1_000;
+
     private record Key(long time, long number) implements Comparable<Key> {
         @Override
         public int compareTo(Key other) {
@@ -98,9 +101,7 @@ final class Timers {
         var first = tasks.firstEntry();
         long now = Background.now();
         long until =
-                Math.min(
-                        now + Background.IDLE_MAX,
-                        first == null ? Background.NEVER : first.getKey().time);
+                Math.min(now + SLEEP_MAX, first == null ? Background.NEVER : first.getKey().time);
         wakesAt = until;
         Thread.interrupted(); // A stray interrupt would make this thread spin.
         long delay = Math.max(0, until - now); // A time in the distant past would overflow below.

@@ -7,12 +7,18 @@ import static raftlock.Checks.until;
 import static raftlock.FakeServer.NO;
 import static raftlock.FakeServer.never;
 
+import java.io.IOException;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.nio.file.StandardCopyOption;
 import java.time.Duration;
 import java.util.List;
+import java.util.concurrent.atomic.AtomicLong;
 
 /**
- * The client works wherever its clock's origin lies. A native image initializes classes on the
- * build machine, so the origin has no relation to {@code System.nanoTime} at run time.
+ * The client counts a suspend, and works wherever its clock's origin lies. A native image
+ * initializes classes on the build machine, so the origin has no relation to {@code
+ * System.nanoTime} at run time.
  */
 final class ClockChecks {
     private static final long TEN_DAYS = Duration.ofDays(10).toNanos();
@@ -32,6 +38,46 @@ final class ClockChecks {
 
     static void aTryLockDoesNotWaitWhereverTheOriginLies(FakeServer unused) throws Exception {
         withEachOrigin("triesALock");
+    }
+
+    static void aSuspendCountsAgainstTheLease(FakeServer unused) throws Exception {
+        new Deployment().call(ClockChecks.class, "losesALockInASuspend");
+    }
+
+    static void aJumpOfTheWallClockIsNoSuspend(FakeServer unused) {
+        var jump = new AtomicLong();
+        var suspended =
+                new SuspendTime(() -> System.currentTimeMillis() + jump.get(), "/proc/uptime");
+        for (int hours = -100; hours < 100; hours++) {
+            jump.set(Duration.ofHours(hours).toMillis());
+            equal(true, suspended.total() < 100);
+        }
+    }
+
+    private static void losesALockInASuspend() throws Exception {
+        var uptime = Files.createTempFile("uptime", "");
+        var jump = new AtomicLong();
+        writeUptime(uptime, Duration.ZERO);
+        Background.suspended =
+                new SuspendTime(() -> System.currentTimeMillis() + jump.get(), uptime.toString());
+
+        try (var client = new FakeServer().defaultClient()) {
+            // No timer of this lease is due during the test.
+            var guard = client.lock("a").ttl(Duration.ofHours(1)).acquire();
+            var suspend = Duration.ofHours(2);
+            writeUptime(uptime, suspend);
+            jump.set(suspend.toMillis());
+
+            equal(Duration.ZERO, guard.remaining());
+            until(Thread.currentThread()::isInterrupted);
+            loses(LossCause.EXPIRED, guard::close);
+        }
+    }
+
+    private static void writeUptime(Path file, Duration suspended) throws IOException {
+        double seconds = System.nanoTime() / 1e9 + suspended.toSeconds();
+        var next = Files.writeString(Files.createTempFile("uptime", ""), seconds + " 0.00\n");
+        Files.move(next, file, StandardCopyOption.ATOMIC_MOVE);
     }
 
     private static void renews() throws Exception {
