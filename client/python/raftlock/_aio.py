@@ -299,19 +299,23 @@ class AsyncClient(ClientBase["AsyncLock"]):
     async def close(self) -> None:
         """
         Close the client in this process. Every guard reports its lock as lost, and later calls raise `ClientClosed`. The lock of a block,
-        a decorated function, `once`, `every` or `lead` is renewed until its canceled task has left it. Other locks are released immediately.
+        a decorated function, `once`, `every` or `lead` is renewed until its canceled task has left it. A lock from `acquire` is no longer
+        renewed, and stays held until you release it or its lease expires. Leaving `async with AsyncClient()` also releases those that this
+        task has acquired.
 
-        Wait up to 5 s for the work and the releases, and then up to 1 s for the event hook to receive the queued events.
+        Wait up to 5 s for other tasks' work and releases, and then up to 1 s for the event hook to receive the queued events.
         """
         for guard in self._open_blocks():
             if isinstance(guard, AsyncGuard) and guard._loss is not None and guard._loss.is_loop_closed():
+                guard._native.discard_for_close()
                 guard._end_block()
-        await result(self._close())
+        await result(self._close(asyncio.current_task()))
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        self._discard_guards_of(asyncio.current_task())
         await self.close()
 
 

@@ -104,6 +104,7 @@ class ClientBase(Generic[LockT]):
         self._readers: list[Reader] = []
         self._releases = Releases()
         self._blocks = BlockIndex()
+        self._has_discarded_guards = False
         clients.add(self)
 
     @property
@@ -122,7 +123,21 @@ class ClientBase(Generic[LockT]):
         guards = [guard for reference in _open_blocks.keyrefs() if (guard := reference()) is not None and guard._client is self]
         return {guard: thread for guard in guards if (thread := _open_blocks.get(guard)) is not None}
 
-    def _close(self) -> _raftlock.Call[None]:
+    def _acquired_guards(self) -> list[KeptGuard]:
+        """The guards from `acquire` that are not released."""
+        return [guard for guard in acquired.copy() if guard._client is self]
+
+    def _discard_guards_of(self, caller: object) -> None:
+        """Releases the locks that a thread or task has acquired. The close that follows waits for the cluster."""
+        for guard in self._acquired_guards():
+            if guard._was_acquired_by(caller):
+                guard._discard_for_close()
+                self._has_discarded_guards = True
+
+    def _close(self, caller: object) -> _raftlock.Call[None]:
+        for guard in self._acquired_guards():
+            if guard._was_acquired_by(caller):
+                guard._native.exempt_from_close_wait()
         for reader in self._readers:
             reader.detach_if_current()
         for guard in self._open_blocks():
@@ -218,7 +233,6 @@ class GuardBase(KeptGuard):
         self._native = native
         self._background_release = background_release
         self._block: Block | None = None
-        self._acquired_at = 0.0
         self._is_marked = False
         # Whether the client was closed during this guard's block.
         self._is_closed = False
@@ -285,6 +299,9 @@ class GuardBase(KeptGuard):
         """Whether a release that began in this `state` failed for a reason that cannot have affected the work under the lock."""
         if not isinstance(error, LockLost):
             return isinstance(error, (Unavailable, ClientClosed))
+        # After a close, the lease of a lock without a block is not renewed, so it may have expired under the work.
+        if state == "lost" and not self._is_in_block():
+            return False
         # Otherwise the lock may have been revoked with `--now` while the work was running.
         return self.state == "released" and (error.cause not in ("not_holder", "revoked") or state == "revoked")
 
@@ -418,11 +435,10 @@ class LockBase(Generic[GuardT]):
     def _keep_acquired(self, caller: object, guard: GuardT) -> None:
         if _failed and caller in _failed:
             _failed[caller].pop(self, None)
-        guard._acquired_at = time.monotonic()
         guard._ttl = self._options["ttl"] or self._client._settings["default_ttl"]
         guard._noted_in = weakref.ref(self._acquired)
         self._acquired[guard] = caller
-        keep(guard)
+        keep(guard, caller)
 
     def _note_failure(self, caller: object) -> None:
         if caller is not None:

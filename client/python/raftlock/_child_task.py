@@ -30,7 +30,7 @@ async def run_in_child_task(work: Callable[[], Awaitable[T]]) -> T:
         nonlocal failure
         try:
             return await work()
-        except (Exception, KeyboardInterrupt, SystemExit) as error:
+        except (Exception, KeyboardInterrupt, SystemExit) as error:  # noqa: BLE001
             # The caller raises it. Raised from a task, the last two would stop the event loop before the lock is released.
             failure = error
             raise asyncio.CancelledError from None

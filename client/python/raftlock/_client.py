@@ -19,7 +19,6 @@ from ._deferred import check_started, is_asyncio_future, is_thread_future, raise
 from ._doorbell import current_pool
 from ._events import wait_for_readers
 from ._types import AlreadyDone, ClientClosed, LockInfo, LockLost, LockSummary, NotAcquired, RaftLockError, as_loss, may_run_again
-from ._unreleased import acquired
 from ._warnings import lost_term, skipped_run, warn
 
 if TYPE_CHECKING:
@@ -257,15 +256,20 @@ class Client(ClientBase["Lock"]):
     def close(self) -> None:
         """
         Close the client in this process. Every guard reports its lock as lost, and later calls raise `ClientClosed`. The lock of a block,
-        a decorated function, `once`, `every` or `lead` is renewed until that work ends. Other locks are released immediately.
+        a decorated function, `once`, `every` or `lead` is renewed until that work ends. A lock from `acquire` is no longer renewed, and
+        stays held until you release it or its lease expires. Leaving `with Client()` also releases those that this thread has acquired.
 
-        Wait up to 5 s for the work and the releases, and then up to 1 s for the event hook to receive the queued events. Inside
+        Wait up to 5 s for other threads' work and releases, and then up to 1 s for the event hook to receive the queued events. Inside
         one of this client's blocks, wait 1 s if there are other locks to release, and otherwise return immediately.
         """
-        closing, threads = self._close(), set(self._open_blocks().values())
+        caller = _this_thread()
+        closing = self._close(caller)
+        threads = set(self._open_blocks().values())
         if threading.current_thread() in threads:
             # The close cannot complete under the caller's own block. But a signal handler may terminate the process next.
-            has_others = len(threads) > 1 or self._releases.pending or any(guard._client is self for guard in acquired.copy())
+            is_releasing = self._releases.pending or self._has_discarded_guards
+            has_other_holders = len(threads) > 1 or not all(guard._was_acquired_by(caller) for guard in self._acquired_guards())
+            has_others = is_releasing or has_other_holders
             with contextlib.suppress(TimeoutError):
                 result(closing, time.monotonic() + (RELEASE_LIMIT if has_others else 0))
         else:
@@ -276,6 +280,7 @@ class Client(ClientBase["Lock"]):
         return self
 
     def __exit__(self, *_: object) -> None:
+        self._discard_guards_of(_this_thread())
         self.close()
 
 
@@ -470,7 +475,7 @@ _ends = False
 
 @atexit.register
 def close_clients() -> None:
-    """Frees the locks that are still held, except those of blocks on daemon threads, which may run until the process is gone."""
+    """Frees the locks that are still held, except those of daemon threads, which may run until the process is gone."""
     global _ends
     _ends = True
     until = time.monotonic() + EXIT_LIMIT
@@ -482,7 +487,11 @@ def close_clients() -> None:
                 # An asyncio block that is still open was interrupted at an `await`, so it counts as canceled.
                 if isinstance(guard, Guard):
                     guard._complete()
+                guard._native.discard_for_close()
                 guard._end_block()
+        for kept in client._acquired_guards():
+            if kept._acquired_on not in others:
+                kept._discard_for_close()
     closing = [client._calls.close() for client in list(clients) if client._calls.is_started()]
     # The first poll sends it. So a cluster that does not answer keeps no other waiting.
     for call in [call for call in closing if call.poll(None, 0) is None]:

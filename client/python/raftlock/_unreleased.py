@@ -7,6 +7,7 @@ are swept. Nothing here takes a mutex, because signal handlers and forked childr
 
 from __future__ import annotations
 
+import threading
 import time
 import weakref
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -39,10 +40,14 @@ class KeptGuard:
     _client: Any
     _native: _raftlock.Guard
     _ttl: float | timedelta = 0
+    #: The thread or task that called `acquire`. Weak, because a task's result can be the guard.
+    _acquired_by: weakref.ref[object] | None = None
+    _acquired_on: threading.Thread | None = None
+    _acquired_at = 0.0
     #: Where its lock has noted it, if it was acquired without a block. Weak, to avoid a reference cycle.
     _noted_in: Callable[[], Acquisitions[Any] | None] | None = None
-    #: When a sweep first found the lock past its maximum hold time.
-    _overdue_at: float | None = None
+    #: When a sweep first found that the lock is no longer renewed.
+    _unrenewed_at: float | None = None
     #: The cause of the loss, once the guard is swept.
     _swept_cause: str | None = None
     _counted_in: PrunedLosses | None = None
@@ -52,6 +57,14 @@ class KeptGuard:
 
     def _acquisitions(self) -> Acquisitions[Any] | None:
         return self._noted_in() if self._noted_in is not None else None
+
+    def _was_acquired_by(self, caller: object) -> bool:
+        return caller is not None and self._acquired_by is not None and self._acquired_by() is caller
+
+    def _discard_for_close(self) -> None:
+        """Its lock object keeps the guard, so that a later release raises `LockLost`."""
+        acquired.discard(self)
+        self._native.discard_for_close()
 
     def _forget(self) -> None:
         acquired.discard(self)
@@ -119,8 +132,12 @@ def has_exited(caller: object) -> bool:
     return done is None or bool(done())
 
 
-def keep(guard: KeptGuard) -> None:
+def keep(guard: KeptGuard, caller: object) -> None:
     global _sweep_size
+    guard._acquired_by = weakref.ref(caller) if caller is not None else None
+    guard._acquired_on = threading.current_thread()
+    guard._acquired_at = time.monotonic()
+
     acquired.add(guard)
     if len(acquired) >= _sweep_size:
         _sweep()
@@ -153,14 +170,14 @@ def _final_loss(guard: KeptGuard) -> str | None:
     try:
         guard._native.check()
     except LockLost as loss:
-        return None if loss.cause == "max_hold" and _may_have_lease(guard) else loss.cause
+        return None if loss.cause in ("max_hold", "closed") and _may_have_lease(guard) else loss.cause
     return None
 
 
 def _may_have_lease(guard: KeptGuard) -> bool:
-    """Past its maximum hold time, a lock is lost, but its lease runs for up to a TTL more. Until then, a release or a close frees it."""
+    """After its maximum hold time or a close, a lock is lost, but its lease runs for up to a TTL more. Until then, a release frees it."""
     now = time.monotonic()
-    if guard._overdue_at is None:
-        guard._overdue_at = now
+    if guard._unrenewed_at is None:
+        guard._unrenewed_at = now
     ttl = guard._ttl
-    return now - guard._overdue_at < (ttl if isinstance(ttl, (int, float)) else ttl.total_seconds())
+    return now - guard._unrenewed_at < (ttl if isinstance(ttl, (int, float)) else ttl.total_seconds())

@@ -319,6 +319,7 @@ async def serve(endpoints: str | None) -> None:
         task = asyncio.create_task(driver.execute(key, command))
         running.add(task)
         task.add_done_callback(running.discard)
+    await asyncio.gather(*(guard.release() for guard in driver.held.values()), return_exceptions=True)
     await driver.client.close()
 
 

@@ -130,13 +130,13 @@ def test_logging_the_guard_after_a_close_keeps_the_done_mark(client: raftlock.Cl
     assert holder.once(name, work, keep=600)
 
 
-def test_closing_inside_a_block_releases_the_other_locks_before_it_returns(client: raftlock.Client, name: str) -> None:
+def test_leaving_the_client_inside_a_block_releases_the_other_locks_before_it_returns(client: raftlock.Client, name: str) -> None:
     source = """
 # Enough locks that their releases cannot win the race with the signal.
 for number in range(200):
     client.lock(f'{name}/other', shared=True).acquire()
 with client.lock(name):
-    client.close()
+    with client: pass
     signal.raise_signal(signal.SIGTERM)
 """
     assert Program(source, name).end() == ""

@@ -511,10 +511,10 @@ def test_a_program_that_ends_frees_its_locks_at_once(client: raftlock.Client, na
 import signal
 held = client.lock(name)
 held.acquire()
-def wait():
-    client.lock(name + '/thread').acquire()
-    client.lock(name + '/busy').acquire()
-threading.Thread(target=wait, daemon=True).start()
+ended = threading.Thread(target=client.lock(name + '/thread').acquire)
+ended.start()
+ended.join()
+threading.Thread(target=client.lock(name + '/busy').acquire, daemon=True).start()
 while not client.get(name + '/busy').queue_length: time.sleep(0.01)
 print('holds', flush=True)
 sys.stdin.read()
