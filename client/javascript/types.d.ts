@@ -164,12 +164,17 @@ export interface EveryOptions extends Omit<LockOptions, "shared" | "permits" | "
   period: number;
   /**
    * How long after the start of the last run the job is due again. At least 1 ms, and less than
-   * `period`. Default: 5/6 of `period`.
+   * `period`. Default: 5/6 of `period`, or half of it if the last run had this client's `owner`.
    */
   minGap?: number;
   /**
-   * Called if the job is not due, with the milliseconds between the start of the last run and this
-   * call, or 0 if unknown.
+   * When this run was scheduled. Pass it if runs can start late or be retried, so that they do not
+   * delay the next one. A time in the future counts as now. Default: the time of the call.
+   */
+  startedAt?: Date;
+  /**
+   * Called if the job is not due, with the milliseconds between the starts of the last run and
+   * this one, or 0 if unknown.
    */
   onSkip?: (sinceLastRun: number) => void;
 }
@@ -340,9 +345,9 @@ export interface LockClient {
   once(name: string, options: OnceOptions, work: Work<unknown>): Promise<boolean>;
 
   /**
-   * Runs one period of a periodic job. Call it on every host each time the job is scheduled; it
-   * starts no timer. The job is due if the last successful run started at least `minGap` before
-   * this call, however long that run took. In all other respects, it is like `once`.
+   * Runs one period of a periodic job. Call it on every host, once per period; it starts no
+   * timer. The job is due if the last successful run started at least `minGap` before
+   * this one, however long that run took. In all other respects, it is like `once`.
    *
    * All hosts must fire at the same time, as with cron. To run a job at an interval instead, use a
    * loop inside `lead`. Leadership ends when `work` returns, so a job that it starts with

@@ -3,7 +3,7 @@
 "use strict";
 const { SocketAddress, isIPv4, isIPv6 } = require("./builtins.js").net;
 const { hostname } = require("./builtins.js").os;
-const { inspect } = require("./builtins.js").util;
+const { inspect, types } = require("./builtins.js").util;
 const { InvalidArgument } = require("./errors.js");
 const { ScheduledRun } = require("./schedule.js");
 
@@ -219,15 +219,20 @@ function onceTerms(name, options, defaults) {
  * @param {Defaults} defaults
  */
 function everyTerms(name, options, defaults) {
-  knownOptions(options, ["period", "minGap", "onSkip", ...LOCK_OPTIONS]);
-  const { period, minGap, onSkip, ...rest } = options;
+  knownOptions(options, ["period", "minGap", "startedAt", "onSkip", ...LOCK_OPTIONS]);
+  const { period, minGap, startedAt, onSkip, ...rest } = options;
   demand(onSkip === undefined || typeof onSkip === "function", "onSkip must be a function");
+  demand(
+    startedAt === undefined || (types.isDate(startedAt) && !Number.isNaN(startedAt.getTime())),
+    `startedAt must be a valid Date, got ${inspect(startedAt)}`,
+  );
+
   const periodMs = milliseconds("period", period, 1000, 366 * DAY);
   const minGapMs =
     minGap === undefined ? undefined : milliseconds("minGap", minGap, 1, periodMs - 1);
   return {
     ...lockTerms(lockName(name), rest, defaults),
-    scheduled: new ScheduledRun(periodMs, minGapMs),
+    scheduled: new ScheduledRun(periodMs, minGapMs, startedAt),
     onSkip,
   };
 }

@@ -6,14 +6,20 @@ class ScheduledRun {
   #period;
   #minGap;
   #began = now();
+  /** How long before the call the run was scheduled. */
+  #age;
+  /** @type {number | undefined} The gap of a second request. */
+  #shortenedGap;
 
   /**
    * @param {number} period
    * @param {number | undefined} minGap
+   * @param {Date | undefined} startedAt
    */
-  constructor(period, minGap) {
+  constructor(period, minGap, startedAt) {
     this.#period = period;
     this.#minGap = minGap;
+    this.#age = startedAt ? Math.max(0, Date.now() - startedAt.getTime()) : 0;
   }
 
   /** The fields for an attempt that is sent now. */
@@ -21,8 +27,8 @@ class ScheduledRun {
     return {
       schedule: {
         periodMs: this.#period,
-        minGapMs: this.#minGap,
-        elapsedMs: Math.floor(now() - this.#began),
+        minGapMs: this.#minGap ?? this.#shortenedGap,
+        elapsedMs: Math.floor(this.#age + now() - this.#began),
       },
     };
   }
@@ -37,8 +43,26 @@ class ScheduledRun {
   }
 
   /**
+   * Whether only this client's own late run has caused a skip. A host never fires twice in one
+   * period, so the job is due.
+   * @param {{ holder: string, sinceLastRun: number }} skip
+   * @param {string} owner
+   */
+  followsOwnLateRun({ holder, sinceLastRun }, owner) {
+    // A server with an ACL file puts the principal before the owner.
+    const isOwn = holder === owner || holder.slice(holder.indexOf("/") + 1) === owner;
+    return isOwn && this.#minGap === undefined && this.isUnexpectedSkip(sinceLastRun);
+  }
+
+  /** Makes further requests ask with a gap of half the period. */
+  shortenGap() {
+    this.#shortenedGap = Math.floor(this.#period / 2);
+  }
+
+  /**
    * The retention period for a run that finishes now. The API prescribes this formula, because a
-   * request without a schedule sees only the retention period.
+   * request without a schedule sees only the retention period. It counts from the call, or the mark
+   * of an old run would expire before the other hosts ask.
    */
   keep() {
     const rest = (this.#minGap ?? (this.#period * 5) / 6) - (now() - this.#began);

@@ -5,10 +5,15 @@ import { describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { ClientClosed, LimitReached, MayRunAgain, PermissionDenied, Unavailable } from "raftlock";
 import { startServer } from "raftlock/testing";
-import { GRANT, HANG_UP, TOGETHER, clientOf, fake, observed, refusal } from "./fake.mjs";
+import { GRANT, HANG_UP, LONG, TOGETHER, clientOf, fake, observed, refusal } from "./fake.mjs";
 
 const HOUR = 3_600_000;
 const noWork = () => {};
+const skip = (/** @type {string} */ holder, /** @type {number} */ lastRunMs) => ({
+  done: true,
+  holder,
+  lastRunMs,
+});
 const full = (/** @type {string} */ reason) => ({
   ...refusal("resource_exhausted", reason),
   message: "no room",
@@ -166,13 +171,81 @@ describe("every", TOGETHER, () => {
     assert.equal(warnings.length, 1);
     assert.match(
       warnings[0],
-      /skipped late.*by ann, started 1860000 ms ago.*run a loop inside lead.*lower minGap/,
+      /skipped late.*by ann, started 1860000 ms ago.*run a loop inside lead.*late or was retried.*startedAt/,
     );
     const warned = new Promise((resolve) =>
       process.on("warning", ({ message }) => message.includes("skipped late") && resolve(message)),
     );
     await server.client.every("late", { period: HOUR }, noWork);
     assert.equal(`raftlock: ${await warned}`, warnings[0]);
+  });
+
+  it("runs although its own last run was late, and keeps the default gap", async (t) => {
+    for (const principal of ["", "billing/"]) {
+      const server = await fake(t, {
+        Lock: ({ clientId }, count) =>
+          count === 1 ? sleep(60, skip(principal + clientId, 0.7 * HOUR)) : GRANT,
+      });
+      const { client, summary, warnings } = observed(t, [server]);
+      const onSkip = () => assert.fail("skipped");
+
+      assert.equal(await client.every("a", { period: HOUR, wait: 50_000, onSkip }, noWork), true);
+
+      const [first, second] = server.calls.Lock;
+      assert.deepEqual([first.schedule.minGapMs, second.schedule.minGapMs], [undefined, HOUR / 2]);
+      assert.ok(second.schedule.elapsedMs >= 50 && second.waitMs <= 49_950);
+      assert.ok(server.calls.Unlock[0].keepMs > 2_900_000);
+      assert.deepEqual([summary(), warnings], [["acquired", "released"], []]);
+    }
+  });
+
+  it("asks again only once, only after its own old run, and never with minGap", async (t) => {
+    const cases = [
+      { requests: 2, holder: "me", since: 0.7 * HOUR },
+      { requests: 1, holder: "me", since: 0.5 * HOUR },
+      { requests: 1, holder: "billing/eu/me", since: 0.7 * HOUR },
+      { requests: 1, holder: "not-me", since: 0.7 * HOUR },
+      { requests: 1, holder: "me", since: 0.7 * HOUR, minGap: 0.8 * HOUR },
+    ];
+    for (const { requests, holder, since, minGap } of cases) {
+      const server = await fake(t, { Lock: () => skip(holder, since) });
+      const { client, summary } = observed(t, [server], { owner: "me" });
+
+      assert.equal(await client.every("a", { period: HOUR, minGap }, noWork), false);
+      assert.deepEqual([server.calls.Lock.length, summary()], [requests, ["skipped"]]);
+    }
+  });
+
+  it("counts from startedAt, which does not shorten the retention period", async (t) => {
+    const { client, calls } = await fake(t);
+    for (const age of [2 * HOUR, -2 * HOUR]) {
+      await client.every("a", { period: HOUR, startedAt: new Date(Date.now() - age) }, noWork);
+    }
+
+    const [past, future] = calls.Lock.map(({ schedule }) => schedule.elapsedMs);
+    assert.ok(past >= 2 * HOUR && past < 2 * HOUR + LONG);
+    assert.ok(future >= 0 && future < LONG);
+    assert.ok(calls.Unlock.every(({ keepMs }) => keepMs > 2_900_000 && keepMs <= 3_000_000));
+    for (const startedAt of [Date.now(), new Date(NaN)]) {
+      const options = Object({ period: HOUR, startedAt });
+      await assert.rejects(client.every("a", options, noWork), /startedAt must be a valid Date/);
+    }
+  });
+
+  it("runs each period once on a real server, even after a late run", async (t) => {
+    const server = await startServer();
+    const [one, other] = ["one", "other"].map((owner) => observed(t, [server], { owner }).client);
+    t.after(() => server.stop());
+    const run = (/** @type {typeof one} */ client, /** @type {number} */ hoursAgo) =>
+      client.every(
+        "a",
+        { period: HOUR, startedAt: new Date(Date.now() - hoursAgo * HOUR) },
+        noWork,
+      );
+
+    assert.deepEqual([await run(one, 1.7), await run(other, 1.7)], [true, false]);
+    assert.deepEqual([await run(other, 1), await run(one, 1)], [false, true]);
+    assert.deepEqual([await run(other, 0), await run(one, 0)], [true, false]);
   });
 
   it("reports a skip, and rejects invalid values", async (t) => {
