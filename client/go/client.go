@@ -42,6 +42,10 @@ type Client struct {
 	open  context.Context // canceled by Close
 	close context.CancelFunc
 	users sync.WaitGroup // the calls, locks and cleanups that still need the connections
+	// expiring counts the locks that Close does not wait for. Their holders can still release them,
+	// so they need the connections too.
+	expiring sync.WaitGroup
+	drained  chan struct{} // closed when the client is closed and has no users
 }
 
 // Locker is the part of [Client] that acquires locks. Depend on it to replace the client with
@@ -82,6 +86,7 @@ func newClient(config Config, cluster *cluster) (*Client, error) {
 		owner:   config.Owner,
 		cluster: cluster,
 		events:  newReporter(config),
+		drained: make(chan struct{}),
 		tries:   make(chan struct{}, burstMax),
 	}
 	c.backend = c
@@ -94,23 +99,30 @@ func newClient(config Config, cluster *cluster) (*Client, error) {
 	c.open, c.close = context.WithCancel(context.Background())
 	context.AfterFunc(c.open, func() {
 		c.users.Wait()
+		close(c.drained)
+		c.expiring.Wait()
 		c.cluster.disconnect()
 	})
 	return c, nil
 }
 
-// Close cancels all pending acquisitions, watches and lock contexts with [ErrClosed]. Locks
-// acquired with [Client.Lock] are released immediately. Locks held by [Client.Do], [Client.Once],
-// [Client.Every] and [Client.Lead] are renewed until their work returns.
+// Close cancels all pending acquisitions, watches and lock contexts with [ErrClosed]. Locks held by
+// [Client.Do], [Client.Once], [Client.Every] and [Client.Lead] are renewed until their work returns.
+// Locks acquired with [Client.Lock] are no longer renewed, and stay held until you release them or
+// their leases expire.
 //
 // Close waits up to 5 seconds for the releases, including those of [AsyncRelease], and for the
-// delivery of queued events. It is safe to call more than once, and always returns nil.
+// delivery of queued events. It does not wait for a lock from Client.Lock that is lost or has
+// [NoAutoRenew]. It is safe to call more than once, and always returns nil.
 func (c *Client) Close() error {
 	c.mu.Lock()
 	c.close()
 	c.mu.Unlock()
 	deadline := awake() + callTimeout
-	sleep(c.cluster.connected, callTimeout)
+	select {
+	case <-c.drained:
+	case <-time.After(callTimeout):
+	}
 	c.events.flush(deadline - awake())
 	return nil
 }

@@ -42,7 +42,7 @@ func TestEachHoldEndsWithOneEventAndCloseDeliversIt(t *testing.T) {
 	awaitLoss(t, limited, CauseMaxHold)
 	limited.Release()
 	client.Once(t.Context(), "a", time.Hour, nil)
-	mustLock(t, client)
+	mustLock(t, client, AsyncRelease()).Release()
 	client.Close()
 	var story []string
 	for _, e := range events {
@@ -60,8 +60,8 @@ func TestFailoverIsReportedOncePerServerInUse(t *testing.T) {
 	one, two := serve(t, script{"Lock": inTurn(say(granted), noLeader)}), serve(t, script{"Lock": inTurn(noLeader, noLeader, say(granted))})
 	log := make(logLines, 100)
 	client := configure(t, Config{Endpoints: Endpoints(one.URL, two.URL), Logger: log.logger(slog.LevelInfo)})
-	mustLock(t, client)
-	mustLock(t, client)
+	mustLock(t, client).Release()
+	mustLock(t, client).Release()
 	client.Close()
 	wantLine(t, log, "endpoint="+one.Listener.Addr().String())
 	want(t, len(log), 0)

@@ -196,12 +196,21 @@ func configure(t *testing.T, config Config) *Client {
 	config.ConnectTimeout = cmp.Or(config.ConnectTimeout, long)
 	client, err := New(config)
 	wantError(t, err, nil)
+	client.backend = releasingBackend{client, t.Context()}
 	t.Cleanup(func() { client.Close() })
 	// Scripts count their calls, so a busy machine must not cause retries. A failover test turns on only the timeout that it tests,
 	// so it does not need to measure durations.
 	client.cluster.probeTimeoutMin, client.cluster.staggerDelay, client.cluster.attemptTimeout = off, off, off
 	return client
 }
+
+// releasingBackend releases each lock when the test ends, because Close would wait for it.
+type releasingBackend struct {
+	*Client
+	test context.Context
+}
+
+func (b releasingBackend) track(l *Lock) { context.AfterFunc(b.test, func() { l.Release() }) }
 
 func mustLock(t *testing.T, client *Client, options ...Option) *Lock {
 	t.Helper()

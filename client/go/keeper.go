@@ -62,6 +62,28 @@ func (l *Lock) onTimer() {
 	l.setTimer()
 }
 
+// onClose tells the holder of a lock from [Client.Lock] to stop, and stops the renewals. It does not
+// release the lock, because the holder may still be working.
+func (l *Lock) onClose() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	isHeld := l.isHeld()
+	if !l.isLeased {
+		return
+	}
+
+	l.isClosed = true
+	l.needsRenewals = false
+	l.stop(ErrClosed)
+
+	// Such a lock may be meant to expire, so Close does not wait for its release.
+	if !isHeld || l.noAutoRenew {
+		l.counted = &l.client.expiring
+		l.counted.Add(1)
+		l.client.users.Done()
+	}
+}
+
 // lost returns why the lock was lost, if it was.
 func (l *Lock) lost() error {
 	l.mu.Lock()
@@ -101,7 +123,7 @@ func (l *Lock) rejection(name, message string) *LostError {
 // Callers of the methods below must hold l.mu.
 
 // callContext returns the context for renewals and updates, which is canceled when the hold ends.
-// Unlike [Lock.Context], it is not canceled by Close or by the caller's context.
+// Unlike [Lock.Context], it is not canceled by the caller's context, nor by Close while work runs.
 func (l *Lock) callContext() context.Context {
 	if l.calls == nil {
 		l.calls, l.stopCalls = context.WithCancel(context.Background())
@@ -177,6 +199,8 @@ func (l *Lock) expiry(one *lease) *LostError {
 	detail := "the lease was not renewed in time"
 	if l.noAutoRenew {
 		detail = "the lease expired, and auto-renewal is off"
+	} else if l.isClosed {
+		detail = "the client was closed, and the lock was not released before its lease expired"
 	}
 	if causes := l.client.cluster.errorsSince(one.start); len(causes) > 0 {
 		detail += " (" + strings.Join(causes, "; ") + ")"
@@ -211,9 +235,13 @@ func (l *Lock) reportLoss(loss *LostError, held time.Duration) {
 	)
 }
 
-// end tells the holder to stop, and stops the renewals.
 func (l *Lock) end(cause error) {
 	l.ended = true
+	l.stop(cause)
+}
+
+// stop tells the holder to stop, and cancels the renewals and updates.
+func (l *Lock) stop(cause error) {
 	l.tell(cause)
 	if l.stopCalls != nil {
 		l.stopCalls()
@@ -223,7 +251,7 @@ func (l *Lock) end(cause error) {
 // abandon leaves the leases to expire.
 func (l *Lock) abandon() {
 	l.detach()
-	l.client.users.Done()
+	l.counted.Done()
 }
 
 // detach stops tracking the leases.

@@ -51,7 +51,7 @@ func TestMaxHoldSendsNothingUntilTheHolderLetsGo(t *testing.T) {
 	for name, letGo := range map[string]func(*Lock) error{
 		"release": (*Lock).Release,
 		"finish":  func(l *Lock) error { return l.Finish(context.Background(), time.Hour) },
-		"close":   func(l *Lock) error { l.client.Close(); return l.Check() },
+		"close":   func(l *Lock) error { l.client.Close(); return l.Release() },
 	} {
 		t.Run(name, func(t *testing.T) {
 			f := serve(t, nil)

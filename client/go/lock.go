@@ -37,7 +37,11 @@ type Lock struct {
 	calls       context.Context
 	stopCalls   context.CancelFunc
 	ignoreClose func() bool
-	ended       bool // the holder has been told to stop
+	isClosed    bool // Close has stopped the renewals
+	// counted is the client's group that counts this lock until it is lost or its release has
+	// finished.
+	counted *sync.WaitGroup
+	ended   bool // the lock has been lost or released
 	// isLeased means that a release would send Unlock; can stay true after ended only if MaxHold
 	// was reached.
 	isLeased   bool
@@ -57,10 +61,7 @@ type Revocation struct{ By, Reason string }
 // ctx applies only to the wait. If ctx is done first, the request leaves the queue, and the error
 // wraps both ctx.Err() and its cause. The acquired lock has its own context, [Lock.Context].
 func (c *Client) Lock(ctx context.Context, name string, options ...Option) (*Lock, error) {
-	return c.hold(ctx, context.WithoutCancel(ctx), c.newTerms(name, options), func(l *Lock) {
-		l.tell(ErrClosed)
-		l.Release()
-	})
+	return c.hold(ctx, context.WithoutCancel(ctx), c.newTerms(name, options), (*Lock).onClose)
 }
 
 // TryLock is like [Client.Lock] with Wait(0): it returns [ErrNotAcquired] if the lock is
@@ -89,12 +90,13 @@ func (c *Client) hold(ctx, parent context.Context, t terms, atClose func(*Lock))
 		c.cleanUp(func(ctx context.Context) { c.unlockAll(ctx, leases, 0) })
 		return nil, cmp.Or(whyEnded(ctx), ErrClosed)
 	}
-	c.users.Add(1) // counted until the lock is lost or its release has finished
+	c.users.Add(1)
 	c.cluster.held.Add(1)
 	l := &Lock{
 		client:        c,
 		names:         t.names,
 		leases:        leases,
+		counted:       &c.users,
 		isLeased:      true,
 		revoked:       make(chan struct{}),
 		isAsync:       t.asyncRelease,

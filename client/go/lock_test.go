@@ -84,6 +84,7 @@ func TestPlainLockOutlivesItsContextButNotTheClient(t *testing.T) {
 	lock, err := client.Lock(ctx, "a")
 	cancel()
 	wantError(t, errors.Join(err, lock.Check()), nil)
+	context.AfterFunc(lock.Context(), func() { lock.Release() })
 	client.Close()
 	wantError(t, lock.Check(), ErrClosed)
 	want(t, next(t, f.seen["Unlock"]).Token, lock.Token())

@@ -130,12 +130,14 @@ type unlocking struct {
 
 func (u unlocking) send() error {
 	c := u.client
-	defer c.users.Done()
+	defer u.counted.Done()
 	ctx, cancel := withCallTimeout(context.Background(), u.limit)
 	defer cancel()
 	err := c.unlockAll(ctx, u.leases, u.keep)
 	if u.keep > 0 && !isRetryable(err) { // a rejected finish leaves the lock held
-		<-c.cleanUp(func(ctx context.Context) { c.unlockAll(ctx, u.leases, 0) })
+		ctx, cancel := withCallTimeout(context.Background(), callTimeout)
+		defer cancel()
+		c.unlockAll(ctx, u.leases, 0)
 	}
 	if u.loss != nil {
 		return u.loss // already reported

@@ -58,20 +58,20 @@ func (l *Lock) Annotate(ctx context.Context, metadata map[string]string) error {
 }
 
 // update sends r for each lock name, independently of renewals, and passes the responses to apply.
-// It stops when the hold ends.
+// It stops when the hold ends, or when Close stops the renewals.
 func (l *Lock) update(
 	ctx context.Context, method string, r request, apply func(*lease, answer) error,
 ) error {
 	ctx, cancel := withCallTimeout(ctx, l.client.cluster.connectTimeout)
 	defer cancel()
 	l.mu.Lock()
-	isHeld := l.isHeld()
-	if isHeld {
+	mayUpdate := l.isHeld() && !l.isClosed
+	if mayUpdate {
 		defer context.AfterFunc(l.callContext(), cancel)()
 	}
 	l.mu.Unlock()
 	var errs []error
-	if isHeld {
+	if mayUpdate {
 		errs = together(len(l.leases), func(i int) error {
 			one := l.leases[i]
 			r := r
@@ -89,6 +89,8 @@ func (l *Lock) update(
 	defer l.mu.Unlock()
 	if !l.isHeld() {
 		return cmp.Or(l.loss, ErrReleased)
+	} else if l.isClosed {
+		return ErrClosed
 	}
 	return lossFirst(errs)
 }

@@ -71,10 +71,11 @@ func TestServerIsRealAndIgnoresTheApplicationsSettings(t *testing.T) {
 	client, err := raftlock.New(raftlock.Config{Endpoints: server.Endpoint})
 	wantError(t, err, nil)
 	defer client.Close()
-	for _, kind := range []error{nil, raftlock.ErrNotAcquired} {
-		_, err = client.TryLock(t.Context(), "a")
-		wantError(t, err, kind)
-	}
+	lock, err := client.TryLock(t.Context(), "a")
+	wantError(t, err, nil)
+	defer lock.Release()
+	_, err = client.TryLock(t.Context(), "a")
+	wantError(t, err, raftlock.ErrNotAcquired)
 }
 
 func TestServerSaysWhyItDoesNotStart(t *testing.T) {

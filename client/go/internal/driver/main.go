@@ -209,6 +209,11 @@ func (t *task) lock() error {
 	}
 	<-lock.Context().Done()
 	t.sayIfLost(lock.Context())
+
+	if context.Cause(lock.Context()) != raftlock.ErrReleased {
+		<-endOfInput
+		lock.Release()
+	}
 	return nil
 }
 
