@@ -7,6 +7,7 @@ const {
   PORT_HINT,
   fromBatchError,
   fromException,
+  isSingleServer,
   parse,
   toFailure,
   unavailable,
@@ -169,7 +170,7 @@ class BatchCall {
     ) {
       this.#owner.unsupported();
       this.resendSingly();
-    } else if (status === 400 || status === 413) {
+    } else if ((status === 400 && !isSingleServer(failure)) || status === 413) {
       // One operation that the server cannot parse must not fail its neighbors.
       this.resendSingly();
     } else {

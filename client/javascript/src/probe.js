@@ -55,22 +55,20 @@ class Prober {
    * @param {() => void} move Called if a probe fails: the request must be retried elsewhere.
    * @returns {(outcome: Outcome) => void}
    */
-  expect(route, { resourceId, prefix, waitMs }, move) {
+  expect(route, request, move) {
     const health = this.#healths.get(route.connection) ?? this.#newHealth(route.connection);
     if (health.pending.size === 0) {
       health.silentSince = now();
       health.isWaiting = false;
     }
-    // Permission to read a prefix covers the lock of that name, and the empty prefix covers every
-    // name.
-    const entry = { name: resourceId ?? (prefix || "probe"), move };
+    const entry = { name: readableName(request), move };
     health.pending.add(entry);
     if (!health.isMonitored) this.#monitor(route, health);
     return ({ failure, sent }) => {
       health.pending.delete(entry);
       if (failure) return;
       hear(health, false);
-      if (!waitMs) this.#measured(health.heard - sent);
+      if (!request.waitMs) this.#measured(health.heard - sent);
     };
   }
 
@@ -187,4 +185,14 @@ function hear(health, isProbe) {
   health.isWaiting = isProbe;
 }
 
-module.exports = { Prober };
+/**
+ * A lock that the sender of this request may read. Permission to read a prefix covers the lock of
+ * that name, and the empty prefix covers every name.
+ * @param {import("./wire.js").Message} request
+ * @returns {string}
+ */
+function readableName({ resourceId, prefix }) {
+  return resourceId ?? (prefix || "probe");
+}
+
+module.exports = { Prober, readableName };

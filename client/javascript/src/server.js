@@ -45,6 +45,13 @@ const HUNG_UP = new Error("connection closed by the server");
  * @property {() => void} cancel
  */
 
+/**
+ * @typedef {object} Owner
+ * @property {(server: Server, hasFailed: boolean) => void} onDial Called when a dial ends.
+ * @property {() => boolean} distrustsSingleServer Whether a server that is alone in its cluster
+ *   must reject a call.
+ */
+
 class Server {
   /** Why the last attempt on this server failed, or empty if it succeeded. */
   trouble = "";
@@ -70,16 +77,16 @@ class Server {
    * @type {WeakMap<Connection, Record<string, Batcher | undefined>>}
    */
   #batchers = new WeakMap();
-  #onDial;
+  #owner;
 
   /**
    * @param {import("./options.js").Endpoint} endpoint
    * @param {string} address
    * @param {import("./credentials.js").Credentials} credentials
-   * @param {(server: Server, hasFailed: boolean) => void} onDial Called when a dial ends.
+   * @param {Owner} owner
    */
-  constructor(endpoint, address, credentials, onDial) {
-    this.#onDial = onDial;
+  constructor(endpoint, address, credentials, owner) {
+    this.#owner = owner;
     this.endpoint = endpoint;
     this.isV6 = isIPv6(address);
     /**
@@ -90,7 +97,7 @@ class Server {
     this.#credentials = credentials;
   }
 
-  copy = () => new Server(this.endpoint, this.#address, this.#credentials, this.#onDial);
+  copy = () => new Server(this.endpoint, this.#address, this.#credentials, this.#owner);
 
   /** Whether the last attempt on this server timed out. */
   get hasTimedOut() {
@@ -204,6 +211,7 @@ class Server {
       ":path": `/raftlock.v1.RaftLock/${method}`,
       "content-type": "application/json",
       ...(authorization && { authorization }), // Bun rejects a header whose value is undefined
+      ...(this.#owner.distrustsSingleServer() && { "raftlock-no-single-server": "1" }),
     };
   }
 
@@ -220,7 +228,7 @@ class Server {
           this.trouble = end.why;
           this.reportedId = undefined;
         }
-        this.#onDial(this, Boolean(end));
+        this.#owner.onDial(this, Boolean(end));
       },
     );
     this.#leaseCalls.set(connection, new Gate(LEASE_CALLS_MAX));

@@ -16,6 +16,8 @@ const timing = {
   avoidFrozen: 1000,
   /** How long a search for the leader waits for a TCP connect, during which Node cannot exit. */
   searchConnectLimit: 500,
+  /** How long a client waits for the cluster IDs of its other addresses. See survey.js. */
+  surveyLimit: 500,
   /** How long a watch may be silent before it is reopened. A server sends a line every 5 s. */
   watchSilence: 12_000,
 };

@@ -53,14 +53,16 @@ function either(first, second) {
 
 /**
  * Waits for `promise`. Rejects when `signal` aborts.
- * @param {AbortSignal} signal
- * @param {Promise<void>} promise
+ * @template T
+ * @param {AbortSignal | undefined} signal
+ * @param {Promise<T>} promise
+ * @returns {Promise<T>}
  */
 async function unlessAborted(signal, promise) {
   let detach = () => {};
   try {
-    await new Promise((resolve, reject) => {
-      detach = onAbort(signal, () => reject(signal.reason));
+    return await new Promise((resolve, reject) => {
+      detach = onAbort(signal, () => reject(signal?.reason));
       promise.then(resolve, reject);
     });
   } finally {

@@ -12,6 +12,8 @@ const MESSAGE_MAX = 4 << 20;
 /** A hint for unrecognized responses, because the peer and metrics ports speak HTTP too. */
 const PORT_HINT =
   "check that this is the client port (50051 by default) and that any proxy has a healthy backend";
+/** The header that keeps a server from forwarding a call to the leader. */
+const NO_FORWARD = { "raftlock-no-forward": "1" };
 /** Caps the retry delay that a server asks for, because a queue position is kept for only 10 s. */
 const RETRY_DELAY_MAX = 5000;
 /** The failure of an attempt or a probe that has timed out. */
@@ -102,8 +104,16 @@ function isFromServer({ retryDelay }) {
  * Whether the attempt is known to have had no effect.
  * @param {Failure} failure
  */
-function isRefusal({ code }) {
-  return REFUSALS.has(code);
+function isRefusal(failure) {
+  return REFUSALS.has(failure.code) || isSingleServer(failure);
+}
+
+/**
+ * Whether the server has rejected a whole call because it is alone in its cluster.
+ * @param {Failure | undefined} failure
+ */
+function isSingleServer(failure) {
+  return failure?.reason === "SINGLE_SERVER";
 }
 
 /** @param {Failure} failure */
@@ -200,6 +210,7 @@ function isFree({ holders, waiterCount }) {
 
 module.exports = {
   MESSAGE_MAX,
+  NO_FORWARD,
   PORT_HINT,
   SILENCE,
   fromBatchError,
@@ -208,6 +219,7 @@ module.exports = {
   isFromServer,
   isRefusal,
   isRetryable,
+  isSingleServer,
   parse,
   refusalOf,
   toError,

@@ -48,6 +48,9 @@ export async function fake(test, script = {}, cluster = "ours") {
   const state = {
     cluster,
     endpoint: "",
+    /** Whether the server is the only member of its cluster. */
+    isAlone: false,
+    connections: 0,
     /** @type {Record<string, Json[]>} The requests so far, with `at`, `headers`, `stream` and `session`. */
     calls: {
       Lock: [],
@@ -60,6 +63,7 @@ export async function fake(test, script = {}, cluster = "ours") {
       Revoke: [],
       probe: [],
       Batch: [],
+      rejected: [],
     },
     /** Waits for a request. */
     async called(/** @type {string} */ method, count = 1) {
@@ -135,6 +139,12 @@ export async function fake(test, script = {}, cluster = "ours") {
         };
         const named = String(headers[":path"]).split("/")[2];
         const method = named === "GetLock" && request.fencingToken ? "probe" : named;
+        if (state.isAlone && headers["raftlock-no-single-server"]) {
+          await execute("rejected", request);
+          const error = refusal("failed_precondition", "SINGLE_SERVER");
+          respond(stream, 400)?.end(JSON.stringify(error));
+          return;
+        }
         if (method === "Batch") {
           await serveBatch(request);
           return;
@@ -148,6 +158,7 @@ export async function fake(test, script = {}, cluster = "ours") {
         }
       });
   });
+  server.on("connection", () => state.connections++);
   state.endpoint = await listen(server);
   return Object.assign(state, { client: clientOf(test, state) });
 }

@@ -11,7 +11,11 @@ import { clientSettings } from "../src/options.js";
 it("counts an address once although a lookup returns it twice", async (t) => {
   const addresses = ["127.0.0.1", "127.0.0.1", "127.0.0.2"];
   t.mock.method(dns, "lookup", async () => addresses.map((address) => ({ address })));
-  const endpoints = new Endpoints(clientSettings("servers.test:1", {}), new Reporter({}));
+  const endpoints = new Endpoints(
+    clientSettings("servers.test:1", {}),
+    new Reporter({}),
+    () => false,
+  );
 
   await endpoints.awaitAddress(undefined);
 
