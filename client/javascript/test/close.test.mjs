@@ -4,7 +4,16 @@ import { describe, it } from "node:test";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { ClientClosed } from "raftlock";
 import { startServer } from "raftlock/testing";
-import { SHORT_TTL, TOGETHER, aborted, clientOf, fake, observed, runScript } from "./fake.mjs";
+import {
+  LONG,
+  SHORT_TTL,
+  TOGETHER,
+  aborted,
+  clientOf,
+  fake,
+  observed,
+  runScript,
+} from "./fake.mjs";
 
 const HOUR = 3_600_000;
 
@@ -64,6 +73,24 @@ describe("close", TOGETHER, () => {
 
     assert.equal(winner, undefined);
     assert.equal(calls.Unlock.length, 0);
+  });
+
+  it("lets the holder release or finish afterward, and sends that before Node exits", async (t) => {
+    const { endpoint, calls } = await fake(t);
+
+    await runScript(`
+      const client = new Client("${endpoint}", { connectTimeout: ${LONG} });
+      const released = await client.lock("released", { autoRenew: false });
+      const finished = await client.lock("finished", { autoRenew: false });
+      await client.close();
+      await finished.finish(${HOUR});
+      released.release();
+    `);
+
+    assert.deepEqual(
+      calls.Unlock.map(({ keepMs }) => keepMs),
+      [HOUR, undefined],
+    );
   });
 
   it("leaves nothing that keeps the process alive", async (t) => {
