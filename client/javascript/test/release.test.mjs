@@ -1,9 +1,9 @@
-// What `release` and `await using` report.
+// What a release reports: through `release`, `await using` and `using`.
 import assert from "node:assert/strict";
 import { describe, it } from "node:test";
 import { LockLost } from "raftlock";
 import { StubClient } from "raftlock/testing";
-import { GONE, TOGETHER, deferred, fake, runScript } from "./fake.mjs";
+import { GONE, NEVER, TOGETHER, deferred, fake, runScript } from "./fake.mjs";
 
 const LOST = { name: "LockLost", reason: "not_holder" };
 
@@ -48,6 +48,20 @@ describe("release", TOGETHER, () => {
     stub.lose("a");
     assert.throws(() => checked.check(), LockLost);
     await checked[Symbol.asyncDispose]();
+  });
+
+  // This is the timeout recipe in docs/guides/clients.md.
+  it("does not fail finished work whose timeout passes during an outage", async (t) => {
+    const { client } = await fake(t, { Unlock: () => NEVER });
+    const controller = new AbortController();
+
+    const result = await client.using("a", { lockDelay: 5000 }, (signal) => {
+      setTimeout(() => controller.abort(), 100);
+      Object(AbortSignal).any([signal, controller.signal]).throwIfAborted();
+      return "committed";
+    });
+
+    assert.deepEqual([result, controller.signal.aborted], ["committed", true]);
   });
 
   it("warns of a loss without a logger, and does not end the process unawaited", async (t) => {
