@@ -18,8 +18,8 @@ import (
 // Config configures a [Client]. Empty fields default to environment variables.
 type Config struct {
 	// Endpoints is a comma-separated list of servers, such as "n1:50051,[fd00::2]:50051". Each
-	// address that a DNS name resolves to counts as one server. For a slice, use [Endpoints].
-	// Defaults to RAFTLOCK_ENDPOINTS.
+	// address that a DNS name resolves to counts as one server. All must belong to one cluster. For
+	// a slice, use [Endpoints]. Defaults to RAFTLOCK_ENDPOINTS.
 	Endpoints string
 	// TLS is the path of a certificate directory containing ca.crt, and optionally tls.crt and
 	// tls.key (for mTLS) and crl.pem. New connections pick up changed files. Defaults to

@@ -58,7 +58,7 @@ type connection struct {
 	retired time.Duration // when the connection was retired, or 0
 }
 
-// unsentError is the failure of a request that no server has seen.
+// unsentError is the failure of a request that no server has executed.
 type unsentError struct{ error }
 
 func (e unsentError) Unwrap() error { return e.error }

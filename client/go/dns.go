@@ -22,6 +22,9 @@ type dnsName struct {
 	failure error         // the error of the last lookup
 }
 
+// isUnresolved reports whether the first lookup has not finished yet.
+func (n *dnsName) isUnresolved() bool { return n.due == 0 }
+
 // lookUp resolves the DNS names again, in the background. The known addresses are used meanwhile.
 func (c *cluster) lookUp() {
 	c.mu.Lock()
@@ -77,7 +80,7 @@ func (c *cluster) awaitAddress(ctx context.Context) {
 func (c *cluster) isResolving() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return slices.ContainsFunc(c.names, func(name *dnsName) bool { return name.due == 0 })
+	return slices.ContainsFunc(c.names, (*dnsName).isUnresolved)
 }
 
 // setAddresses replaces the addresses of an endpoint. The caller must hold c.mu.

@@ -201,6 +201,7 @@ func configure(t *testing.T, config Config) *Client {
 	// Scripts count their calls, so a busy machine must not cause retries. A failover test turns on only the timeout that it tests,
 	// so it does not need to measure durations.
 	client.cluster.probeTimeoutMin, client.cluster.staggerDelay, client.cluster.attemptTimeout = off, off, off
+	client.cluster.surveyLimit = off
 	return client
 }
 

@@ -67,6 +67,12 @@ func (c *cluster) retry(
 		if err == nil {
 			err = attempt(conn)
 			conn.endUse()
+			if single := asSingleServer(err); single != nil {
+				if err = c.admitSingleServer(ctx, conn.server, single.clusterID); err == nil {
+					failures--
+					continue
+				}
+			}
 			if err == nil || !isRetryable(err) {
 				return err
 			}
