@@ -408,13 +408,13 @@ export interface LockClient {
   ): Promise<boolean>;
 
   /**
-   * Cancels pending acquisitions, aborts the signal of every lock, and waits up to 5 seconds for the
-   * locks to be released. A lock held by `using`, `once`, `every` or `lead` is renewed until its
-   * work settles.
+   * Cancels pending acquisitions, aborts the signal of every lock, and waits up to 5 seconds for
+   * the locks to be released. A lock held by `using`, `once`, `every` or `lead` is renewed until
+   * its work settles.
    *
-   * A lock from `lock` or `tryLock` is no longer renewed, and expires unless its holder releases it,
-   * which still works after `close`. Its `extend` and `annotate` reject with `ClientClosed`. `close`
-   * does not wait for such a lock if it is lost, or has `autoRenew: false`.
+   * A lock from `lock` or `tryLock` is no longer renewed, and expires unless its holder releases
+   * it, which still works after `close`. Its `extend` and `annotate` reject with `ClientClosed`.
+   * `close` does not wait for such a lock if it is lost, or has `autoRenew: false`.
    */
   close(): Promise<void>;
   /** Calls `close`. Enables `await using`. */

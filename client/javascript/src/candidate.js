@@ -39,7 +39,8 @@ class Candidate {
 }
 
 /**
- * Whether no server has responded, or a quota, the lock table, a queue or the leader's disk is full.
+ * Whether no server has responded, or a quota, the lock table, a queue or the leader's disk is
+ * full.
  * @param {unknown} error
  */
 function isTemporary(error) {

@@ -154,8 +154,8 @@ class Hold {
 
   /**
    * Asks the holder to stop because the client is closing, and releases nothing. Only a lock with a
-   * callback is still renewed. For another lock, resolves when the hold has ended, unless no release
-   * is to be expected.
+   * callback is still renewed. For another lock, resolves when the hold has ended, unless no
+   * release is to be expected.
    * @param {unknown} reason
    */
   async close(reason) {
@@ -342,9 +342,11 @@ class Hold {
     const { names, token } = this.lock;
     const held = { names, token, holdTime: Math.floor(time - this.#began) };
 
-    if (loss)
+    if (loss) {
       reporter.emitLoss({ type: "lost", ...held, reason: loss.reason, message: loss.message });
-    else reporter.emit(() => ({ type: "released", ...held }));
+    } else {
+      reporter.emit(() => ({ type: "released", ...held }));
+    }
   }
 
   #end() {

@@ -43,7 +43,8 @@ const CLIENT_OPTIONS = [
  */
 /** @typedef {ReturnType<typeof clientDefaults>} Defaults */
 /** @typedef {{ scheduled?: ScheduledRun, marksDone?: boolean }} Job */
-/** @typedef {Job & { candidate?: import("./candidate.js").Candidate, isUnscoped?: boolean }} Form */
+/** @typedef {import("./candidate.js").Candidate} Candidate */
+/** @typedef {Job & { candidate?: Candidate, isUnscoped?: boolean }} Form */
 /** @typedef {ReturnType<typeof lockTerms> & Form} Terms */
 
 /**

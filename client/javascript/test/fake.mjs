@@ -208,7 +208,10 @@ class TestClient extends Client {
     });
   }
 
-  /** @type {import("raftlock").LockClient["lock"]} */
+  /**
+   * @param {import("raftlock").Names} names
+   * @param {import("raftlock").LockOptions} [options]
+   */
   async lock(names, options) {
     const lock = await super.lock(names, options);
     this.#locks.push(lock);

@@ -84,6 +84,7 @@ describe("a job whose client is closed", TOGETHER, () => {
 });
 
 describe("work that returns a generator", TOGETHER, () => {
+  /** @type {Record<string, import("raftlock").Work<unknown>>} */
   const generators = {
     *plain() {
       yield 1;
