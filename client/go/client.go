@@ -107,9 +107,9 @@ func newClient(config Config, cluster *cluster) (*Client, error) {
 }
 
 // Close cancels all pending acquisitions, watches and lock contexts with [ErrClosed]. Locks held by
-// [Client.Do], [Client.Once], [Client.Every] and [Client.Lead] are renewed until their work returns.
-// Locks acquired with [Client.Lock] are no longer renewed, and stay held until you release them or
-// their leases expire.
+// [Client.Do], [Client.Once], [Client.Every] and [Client.Lead] are renewed until their work
+// returns. Locks acquired with [Client.Lock] are no longer renewed, and stay held until you release
+// them or their leases expire.
 //
 // Close waits up to 5 seconds for the releases, including those of [AsyncRelease], and for the
 // delivery of queued events. It does not wait for a lock from Client.Lock that is lost or has

@@ -62,8 +62,8 @@ func (l *Lock) onTimer() {
 	l.setTimer()
 }
 
-// onClose tells the holder of a lock from [Client.Lock] to stop, and stops the renewals. It does not
-// release the lock, because the holder may still be working.
+// onClose tells the holder of a lock from [Client.Lock] to stop, and stops the renewals. It does
+// not release the lock, because the holder may still be working.
 func (l *Lock) onClose() {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -36,7 +36,7 @@ func (c *Client) checkNesting(ctx context.Context, t terms) error {
 		for _, name := range t.names {
 			if slices.Contains(l.names, name) {
 				return invalid(
-					"the caller already holds %q, and locks are not reentrant; pass its *Lock instead, or set Wait",
+					"the caller already holds %q, and locks are not reentrant; pass its *Lock instead, or use context.WithoutCancel in a goroutine that waits for the release",
 					name,
 				)
 			}

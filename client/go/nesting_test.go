@@ -11,7 +11,7 @@ func TestWaitingForTheCallersOwnLockFails(t *testing.T) {
 	client := connect(t, serve(t, nil))
 
 	err := client.Do(t.Context(), "a", func(ctx context.Context, _ *Lock) error {
-		wantError(t, client.Do(ctx, "a", noWork), ErrInvalid, `"a"`, "not reentrant", "Wait")
+		wantError(t, client.Do(ctx, "a", noWork), ErrInvalid, `"a"`, "not reentrant", "*Lock")
 		wantError(t, client.Do(ctx, "a", noWork, Shared()), ErrInvalid)
 		wantError(t, client.Lead(ctx, "b", noWork, Also("a")), ErrInvalid)
 		wantError(t, client.Do(context.WithValue(ctx, key{}, 1), "a", noWork), ErrInvalid)

@@ -38,8 +38,8 @@ func (c *Client) Do(ctx context.Context, name string, work Work, options ...Opti
 //
 // If work returns nil after its context was canceled, it may have stopped early. Once then sets no
 // done mark and returns [ErrMayRunAgain], unless work cannot have seen the cancellation, because it
-// has never called Done and got no error from Err or [Lock.Check]. Work that runs to its end despite
-// a cancellation can call [Lock.Finish] as its last step, with [context.WithoutCancel].
+// has never called Done and got no error from Err or [Lock.Check]. Work that runs to its end
+// despite a cancellation can call [Lock.Finish] as its last step, with [context.WithoutCancel].
 func (c *Client) Once(
 	ctx context.Context, name string, keep time.Duration, work Work, options ...Option,
 ) (ran bool, err error) {
@@ -56,8 +56,9 @@ func (c *Client) Once(
 // scheduled; it starts no timer. period must be between 1 second and 366 days.
 //
 // The job is due if the last successful run started at least the minimum gap ([MinGap]) before this
-// one ([StartedAt]), however long that run took. Without MinGap, half a period is enough if the last
-// run had the same [Config.Owner]. A skip after more than half a period is logged as a warning.
+// one ([StartedAt]), however long that run took. Without MinGap, half a period is enough if the
+// last run had the same [Config.Owner]. A skip after more than half a period is logged as a
+// warning.
 //
 // All hosts must fire at the same time, as with cron. To run a job at an interval instead, use a
 // loop inside [Client.Lead]. Leadership ends when the work returns, so do not move that loop to
