@@ -140,14 +140,16 @@ def test_lead_outlasts_a_full_quota(one_lock_only: list[str], with_asyncio: bool
 @pytest.mark.parametrize("kind", ["Client", "AsyncClient"])
 def test_lead_waits_for_a_server_that_starts_later(rig: Rig, kind: str, caplog: pytest.LogCaptureFixture) -> None:
     ports = [rig.port() for _ in range(3)]
-    lock = getattr(raftlock, kind)(f"127.0.0.1:{ports[0]}", connect_timeout=0.5).lock("k", wait=WAIT_SECONDS)
+    client = getattr(raftlock, kind)(f"127.0.0.1:{ports[0]}", connect_timeout=0.5)
 
-    def lead() -> object:
-        led = lock.lead(lambda _: 7)
-        return asyncio.run(led) if kind == "AsyncClient" else led
+    def run(output: Any) -> object:
+        return asyncio.run(output) if kind == "AsyncClient" else output
 
     with ThreadPoolExecutor(1) as pool:
-        led = pool.submit(lead)
-        until("the first attempt fails", lambda: "k: cannot join the election yet" in caplog.text or led.done())
-        rig.server(ports=ports)
-        assert led.result() == 7
+        try:
+            led = pool.submit(lambda: run(client.lock("k").lead(lambda _: 7)))
+            until("the first attempt fails", lambda: "k: cannot join the election yet" in caplog.text or led.done())
+            rig.server(ports=ports)
+            assert led.result(WAIT_SECONDS) == 7
+        finally:
+            run(client.close())

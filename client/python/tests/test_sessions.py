@@ -8,9 +8,13 @@ from raftlock_harness import Rig, Server, until
 
 #: Prints the peak memory, and keeps the client open.
 PAIRS = """
-for number in range({pairs}):
-    with client.lock(name, ttl=3600 + number * {step}):
-        pass
+def run(first):
+    for number in range(first, {pairs}, 16):
+        with client.lock(f'{{name}}/{{first}}', ttl=3600 + number * {step}):
+            pass
+threads = [threading.Thread(target=run, args=[first]) for first in range(16)]
+for thread in threads: thread.start()
+for thread in threads: thread.join()
 print(next(line.split()[1] for line in open('/proc/self/status') if line.startswith('VmHWM')), flush=True)
 sys.stdin.read()
 """
