@@ -25,7 +25,8 @@ async function run(client, workload, count, ms) {
     const lock = await client.lock("bench-hot");
     console.log("start");
     await sleep(ms);
-    await lock.releaseOrThrow();
+    lock.check();
+    await lock.release();
     return `1 ${ms / 1000}`;
   }
   await pairs(client, workload, count, ms / 10);
