@@ -81,6 +81,10 @@ pub const LEADER_KEY: &str = "raftlock-leader";
 /// it to the leader.
 pub const NO_FORWARD_KEY: &str = "raftlock-no-forward";
 
+/// Request metadata key, set by a client that has several addresses and no cluster ID yet. The only
+/// member of a cluster rejects the request with [`reason::SINGLE_SERVER`].
+pub const NO_SINGLE_SERVER_KEY: &str = "raftlock-no-single-server";
+
 /// Request metadata key, set by a proxy that sends many clients' auth tokens over one connection,
 /// so that one client's JWT cannot disrupt the others. The server then keeps the connection open
 /// when this request's JWT expires. It also rejects a JWT that has expired or has an unknown

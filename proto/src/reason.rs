@@ -40,6 +40,10 @@ pub const NO_LEADER: &str = "NO_LEADER";
 /// just changed. The request was not executed. Retry; the `ErrorInfo` metadata has the leader's
 /// address in `leader_endpoint`.
 pub const NOT_LEADER: &str = "NOT_LEADER";
+/// `FAILED_PRECONDITION`. The request has the `raftlock-no-single-server` header, and the server is
+/// the only member of its cluster. The request was not executed. Retry without the header, unless
+/// another of your endpoints reports a different cluster ID.
+pub const SINGLE_SERVER: &str = "SINGLE_SERVER";
 /// `UNAVAILABLE`. The server is starting, shutting down, or too far behind the leader to serve a
 /// watch. Retry on another server. The request was not executed, except that a waiting `Lock` may
 /// already be queued: retry with the same `request_id` to keep its position.

@@ -38,6 +38,7 @@ use crate::error::{CallFailure, LostReason, ServerFailure};
 use crate::events::report::Reporter;
 use crate::keeper::config::ClientConfig;
 use crate::net::endpoints::EndpointRotation;
+use crate::net::single_server::{SURVEY_LIMIT, SingleServerCheck};
 use crate::net::transport::{AcceptedStream, Conn, Connector, Health, QueryResponse};
 use crate::net::wire::{Attachment, Key, Number, OpError, ServerEvent, SessionId, millis};
 use crate::session::lease::{BootTime, Now};
@@ -170,6 +171,12 @@ impl Keeper {
         let environment = config.environment;
         let mut random = Random::new(environment.seed)?;
 
+        let single_server = SingleServerCheck::new(
+            config.endpoints.clone(),
+            environment.resolve.clone(),
+            SURVEY_LIMIT.min(config.connect_timeout / 2),
+        );
+
         // Start at a random endpoint, so that clients with the same endpoint list spread across
         // the servers.
         let start = random.below(config.endpoints.len());
@@ -198,6 +205,7 @@ impl Keeper {
                 sender,
                 config.connect_timeout,
                 endpoints,
+                single_server,
                 log.clone(),
             ),
             sessions: Sessions::default(),
@@ -236,7 +244,7 @@ impl Keeper {
                     Some(command) => self.on_command(self.now(), command),
                     None => {
                         self.is_unreferenced = true;
-                        self.close(None);
+                        self.close(None, None);
                     }
                 },
                 () = self.exit.requested() => {

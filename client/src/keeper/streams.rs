@@ -38,6 +38,7 @@ use super::standby::Standby;
 use crate::error::{EndpointFailure, ServerFailure};
 use crate::net::endpoints::{EndpointRotation, Reached};
 use crate::net::retry::Retry;
+use crate::net::single_server::SingleServerCheck;
 use crate::net::transport::{self, AcceptedStream, Conn, Connector, Health};
 use crate::net::wire::{Attachment, SendQueue};
 use crate::system::environment::{
@@ -140,6 +141,7 @@ struct AttemptLimits {
 pub(super) struct ServerStreams {
     resolve: Option<Resolve>,
     connector: Connector,
+    single_server: Arc<SingleServerCheck>,
     /// The source of all of this client's random choices.
     pub random: Random,
     keeper_events: mpsc::Sender<KeeperEvent>,
@@ -184,11 +186,13 @@ impl ServerStreams {
         keeper_events: mpsc::Sender<KeeperEvent>,
         connect_timeout: Duration,
         endpoints: EndpointRotation,
+        single_server: SingleServerCheck,
         log: Log,
     ) -> ServerStreams {
         ServerStreams {
             resolve,
             connector,
+            single_server: Arc::new(single_server),
             random,
             keeper_events,
             connect_timeout,
@@ -390,13 +394,21 @@ impl ServerStreams {
         abort_after: Duration,
     ) -> AbortOnDropHandle<()> {
         let connector = self.connector.clone();
+        let single_server = self.single_server.clone();
+        let needs_check =
+            self.endpoints.cluster.is_none() && single_server.is_needed(self.endpoints.len());
         self.spawn(async move {
             let opening = async {
                 let conn = match standby {
                     Some(conn) => connector.refresh_token(conn, &target).await,
                     None => connector.connect(&target).await?,
                 };
-                transport::open(conn).await.map(Box::new)
+                let accepted = if needs_check {
+                    transport::open_first(conn, &target.address, &single_server, &connector).await
+                } else {
+                    transport::open(conn).await
+                };
+                accepted.map(Box::new)
             };
             let result = timeout(abort_after, opening)
                 .await

@@ -3,6 +3,7 @@
 
 pub(crate) mod endpoints;
 pub(crate) mod retry;
+pub mod single_server;
 pub mod tls;
 pub(crate) mod transport;
 pub(crate) mod wire;

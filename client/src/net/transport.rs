@@ -13,7 +13,9 @@ use std::time::Duration;
 use hyper_util::rt::TokioIo;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::watch_request::What;
-use raftlock_proto::{CLUSTER_ID_KEY, LEADER_KEY, SESSION_RESPONSE_BYTES_MAX, v1};
+use raftlock_proto::{
+    CLUSTER_ID_KEY, LEADER_KEY, NO_SINGLE_SERVER_KEY, SESSION_RESPONSE_BYTES_MAX, reason, v1,
+};
 use tokio::io::{AsyncRead, ReadBuf, ReadHalf};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
@@ -23,19 +25,21 @@ use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request, Response, Status};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
+use tonic_types::StatusExt;
 
 use crate::error::{CallFailure, ServerFailure, innermost_text, is_transport_error};
 use crate::info::{
     FencingToken, Holder, LockInfo, LockPage, LockSummary, Mode, Revocation, Waiter,
 };
+use crate::net::single_server::SingleServerCheck;
 use crate::net::tls;
 use crate::net::wire::{self, ServerEvent};
 use crate::system::auth_token::AuthToken;
-use crate::system::environment::{ConnectTarget, Connection, Dial};
+use crate::system::environment::{ClientEnvironment, ConnectTarget, Connection, Dial};
 
 /// The HTTP/2 ping interval. A dead connection is detected after the interval plus the timeout.
 /// With the default TTL, renewals are at most 11 s apart, so a connection that carries them needs
@@ -104,6 +108,12 @@ impl Connector {
             bare: channel,
             closed,
         })
+    }
+
+    /// Opens an empty session stream, which needs no permission, to learn a server's cluster ID.
+    async fn cluster_at(&self, target: ConnectTarget) -> Option<String> {
+        let conn = self.connect(&target).await.ok()?;
+        cluster_in(&conn.client().session(tokio_stream::empty()).await)
     }
 
     /// Updates an idle connection's auth token, which may have expired. Keeps the old auth token if
@@ -306,9 +316,54 @@ pub(crate) async fn check_health(channel: ServerChannel) -> Health {
 /// The caller can thus check the cluster ID in those headers before it reveals a session's secret
 /// to the server.
 pub(crate) async fn open(conn: Conn) -> Result<AcceptedStream, ServerFailure> {
+    open_with(conn, MetadataMap::new()).await
+}
+
+/// Like [`open`], for a client that has no cluster ID yet. Rejects a server that fails the `check`.
+pub(crate) async fn open_first(
+    conn: Conn,
+    address: &str,
+    check: &SingleServerCheck,
+    connector: &Connector,
+) -> Result<AcceptedStream, ServerFailure> {
+    let mut metadata = MetadataMap::new();
+    metadata.insert(NO_SINGLE_SERVER_KEY, AsciiMetadataValue::from_static("1"));
+    let failure = match open_with(conn.clone(), metadata).await {
+        Err(failure) => failure,
+        accepted => return accepted,
+    };
+
+    let status = failure.source.as_deref().and_then(|source| source.downcast_ref());
+    let Some(cluster) = status.and_then(single_server_cluster) else { return Err(failure) };
+    match check.check(address, &cluster, |target| connector.cluster_at(target)).await {
+        Ok(()) => open(conn).await,
+        Err(why) => Err(ServerFailure { is_rejection: true, ..ServerFailure::new(why) }),
+    }
+}
+
+/// The cluster ID of a server that has rejected a call because it is the only member.
+pub fn single_server_cluster(status: &Status) -> Option<String> {
+    let is_single = status.get_details_error_info()?.reason == reason::SINGLE_SERVER;
+    if is_single { text(status.metadata(), CLUSTER_ID_KEY) } else { None }
+}
+
+/// The cluster ID in a response or an error.
+pub fn cluster_in<T>(response: &Result<Response<T>, Status>) -> Option<String> {
+    text(response.as_ref().map_or_else(Status::metadata, Response::metadata), CLUSTER_ID_KEY)
+}
+
+/// Asks a server for its cluster ID, on a new connection.
+pub async fn cluster_at(environment: &ClientEnvironment, target: ConnectTarget) -> Option<String> {
+    let connector =
+        Connector { dial: environment.dial.clone(), auth_token: environment.auth_token.clone() };
+    connector.cluster_at(target).await
+}
+
+async fn open_with(conn: Conn, metadata: MetadataMap) -> Result<AcceptedStream, ServerFailure> {
     let (outbound, requests) = mpsc::channel(OUTBOUND_MESSAGES);
-    let response = conn.client().session(ReceiverStream::new(requests)).await;
-    let response = response.map_err(ServerFailure::from_status)?;
+    let mut request = Request::new(ReceiverStream::new(requests));
+    *request.metadata_mut() = metadata;
+    let response = conn.client().session(request).await.map_err(ServerFailure::from_status)?;
 
     let content_type = text(response.metadata(), "content-type");
     let is_grpc = content_type.is_some_and(|kind| kind.starts_with("application/grpc"));

@@ -7,7 +7,7 @@ use futures_util::stream;
 use raftlock::auth_token::{TOKEN_BYTES_MAX, is_this_machine};
 use raftlock::environment::{ClientEnvironment, ConnectTarget, DIAL_LIMIT};
 use raftlock_proto::v1::SessionRequest;
-use raftlock_proto::{SHARED_CONNECTION_KEY, reason};
+use raftlock_proto::{NO_SINGLE_SERVER_KEY, SHARED_CONNECTION_KEY, reason};
 use tokio::time::timeout;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Request, Response, Status};
@@ -202,6 +202,25 @@ impl Dialer {
 /// leader's address.
 pub async fn greet(client: LockClient, request: Request<()>) -> Result<Response<()>, Status> {
     Ok(client.grpc().session(request.map(|()| stream::empty::<SessionRequest>())).await?.map(drop))
+}
+
+/// Returns the server's cluster ID if it is a cluster by itself.
+pub async fn ask_if_single(
+    client: LockClient,
+    mut request: Request<()>,
+) -> Result<Response<Option<String>>, Status> {
+    request.metadata_mut().insert(NO_SINGLE_SERVER_KEY, AsciiMetadataValue::from_static("1"));
+    let Err(status) = greet(client, request).await else { return Ok(Response::new(None)) };
+    let cluster = raftlock::single_server_cluster(&status).ok_or(status)?;
+    Ok(Response::new(Some(cluster)))
+}
+
+/// Returns the server's cluster ID, even if the server has no leader.
+pub async fn ask_for_cluster(
+    client: LockClient,
+    request: Request<()>,
+) -> Result<Response<Option<String>>, Status> {
+    Ok(Response::new(raftlock::cluster_in(&greet(client, request).await)))
 }
 
 /// Like [`greet`], but sends [`Credentials::invented`]. The caller keeps its valid credentials,

@@ -13,12 +13,15 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use raftlock::environment::{ConnectTarget, DIAL_LIMIT, HEAD_START, REDIAL_DELAY};
+use raftlock::single_server::{SURVEY_LIMIT, SingleServerCheck};
 use raftlock_proto::{CLUSTER_ID_KEY, LEADER_KEY};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
-use super::link::{Credentials, DialError, Dialer, Link, Miss, greet};
+use super::link::{
+    Credentials, DialError, Dialer, Link, Miss, ask_for_cluster, ask_if_single, greet,
+};
 
 use crate::rejection::Rejection;
 use crate::settings::StartError;
@@ -37,6 +40,7 @@ const CHECK_BACKOFF: Duration = Duration::from_secs(10);
 pub struct Servers {
     pub(super) dialer: Dialer,
     endpoints: Vec<String>,
+    single_server: SingleServerCheck,
     state: Mutex<ServersState>,
     /// Allows one search at a time. All waiting calls use its result.
     searching: Semaphore,
@@ -62,7 +66,15 @@ type Found = Result<Arc<Link>, Rejection>;
 
 impl Servers {
     pub fn new(endpoints: Vec<String>, dialer: Dialer) -> Servers {
-        Servers { dialer, endpoints, state: Mutex::default(), searching: Semaphore::new(1) }
+        let resolve = dialer.environment.resolve.clone();
+        let single_server = SingleServerCheck::new(endpoints.clone(), resolve, SURVEY_LIMIT);
+        Servers {
+            dialer,
+            endpoints,
+            single_server,
+            state: Mutex::default(),
+            searching: Semaphore::new(1),
+        }
     }
 
     /// Checks that at least one server responds, and that no responding server accepts an
@@ -259,9 +271,30 @@ impl Servers {
     }
 
     async fn is_leader(&self, link: &Link, credentials: &Credentials) -> Result<bool, Miss> {
+        if self.state().cluster.is_none() {
+            self.check_single_server(link, credentials).await?;
+        }
+
         let response = self.dialer.attempt(link, credentials, (), greet).await?;
         self.check_cluster(response.metadata()).map_err(Miss::NotExecuted)?;
         Ok(!response.metadata().contains_key(LEADER_KEY))
+    }
+
+    /// Fails if the server is a cluster by itself, and another endpoint belongs to a different one.
+    async fn check_single_server(
+        &self,
+        link: &Link,
+        credentials: &Credentials,
+    ) -> Result<(), Miss> {
+        let response = self.dialer.attempt(link, credentials, (), ask_if_single).await?;
+        let Some(cluster) = response.into_inner() else { return Ok(()) };
+
+        let ask = |target| async move {
+            let link = self.link_to(&target).await.ok()?;
+            self.dialer.attempt(&link, credentials, (), ask_for_cluster).await.ok()?.into_inner()
+        };
+        let checked = self.single_server.check(&link.target.address, &cluster, ask).await;
+        checked.map_err(Miss::NotExecuted)
     }
 
     async fn link_to(&self, target: &ConnectTarget) -> Result<Arc<Link>, DialError> {

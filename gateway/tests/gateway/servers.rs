@@ -152,6 +152,16 @@ async fn the_gateway_never_switches_to_another_cluster() {
 }
 
 #[tokio::test]
+async fn unrelated_single_servers_grant_nothing() {
+    let (first, second) = (Cluster::start(1).await, Cluster::start(1).await);
+    let mut settings = settings(&first);
+    settings.endpoints.push(second.address(0));
+    let mut redis = Redis::connect(&start(settings).await).await;
+    let reply = redis.expect_no_leader(&["SET", "k", "v", "NX", "EX", "600"]).await;
+    assert!(reply.contains("--seeds"), "{reply}");
+}
+
+#[tokio::test]
 async fn a_partitioned_gateway_fails_health_checks_and_recovers() {
     let cluster = Cluster::start(1).await;
     let mut settings = settings(&cluster);

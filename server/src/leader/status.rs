@@ -67,6 +67,11 @@ pub fn not_leader(leader: Option<&(u64, Member)>) -> Status {
     Status::with_error_details(Code::Unavailable, message, details)
 }
 
+pub fn single_server() -> Status {
+    let message = "this server is the only member of its cluster; nothing was executed";
+    with_reason(Code::FailedPrecondition, reason::SINGLE_SERVER, message, None)
+}
+
 pub fn busy() -> Status {
     let message = "the server is overloaded; nothing was executed";
     with_reason(Code::Unavailable, reason::QUEUE_BUSY, message, Some(BUSY_WAIT))

@@ -24,6 +24,7 @@ use crate::api::json::Json;
 use crate::api::middleware::Around;
 use crate::api::middleware::call_metrics::{CallCounts, CountCalls};
 use crate::api::middleware::identify::Identify;
+use crate::api::middleware::single_server::SingleServer;
 use crate::api::peer::PeerService;
 use crate::api::ports::connection_limits::Gate;
 use crate::api::ports::peer_port;
@@ -124,6 +125,7 @@ pub async fn serve_public(
         .layer(Around(CountCalls(calls)))
         .layer(Around(serve::Corrected))
         .layer(Around(Identify { acl, edge: admin.edge.clone() }))
+        .layer(Around(SingleServer { edge: admin.edge.clone(), raft: admin.raft.clone() }))
         .service(routes.prepare());
 
     let mut server = serve::builder(STREAMS_PER_CONNECTION_MAX);

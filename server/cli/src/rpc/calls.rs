@@ -16,12 +16,14 @@ use std::time::Duration;
 
 use futures_util::stream::{FuturesOrdered, StreamExt};
 use raftlock::ServerChannel;
-use raftlock::environment::{PROBE_DELAY, REDIAL_DELAY, is_missed};
-use raftlock_proto::reason;
+use raftlock::environment::{ClientEnvironment, PROBE_DELAY, REDIAL_DELAY, is_missed};
+use raftlock::single_server::{SURVEY_LIMIT, SingleServerCheck};
 use raftlock_proto::v1::admin_client::AdminClient;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{StatusRequest, StatusResponse};
+use raftlock_proto::{NO_SINGLE_SERVER_KEY, reason};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 use tonic_types::StatusExt;
 
@@ -54,6 +56,7 @@ const ABANDONED_MAX: usize = 4;
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// One attempt of a call, on one server.
+#[derive(Clone)]
 pub struct Attempt {
     /// A client for the server's lock service.
     pub client: RaftLockClient<ServerChannel>,
@@ -65,6 +68,8 @@ pub struct Attempt {
     pub is_retry: bool,
     /// How long the response may take.
     limit: Duration,
+    /// Whether a server that is a cluster by itself must reject the request.
+    excludes_single_server: bool,
 }
 
 impl Attempt {
@@ -72,7 +77,33 @@ impl Attempt {
     pub fn request<Q>(&self, message: Q) -> Request<Q> {
         let mut request = Request::new(message);
         request.set_timeout(self.limit);
+        if self.excludes_single_server {
+            request.metadata_mut().insert(NO_SINGLE_SERVER_KEY, MetadataValue::from_static("1"));
+        }
         request
+    }
+
+    /// Makes the call. If `server` turns out to be a cluster by itself, repeats the call once the
+    /// other endpoints have raised no objection.
+    async fn make<A>(
+        self,
+        call: impl AsyncFn(Attempt) -> Result<Response<A>, Status>,
+        server: String,
+        single_server: &SingleServerCheck,
+        environment: &ClientEnvironment,
+    ) -> Result<A, AttemptError> {
+        let started = Instant::now();
+        let outcome = await_response(call(self.clone()), self.limit).await;
+        let Err(AttemptError::Rejected(status)) = &outcome else { return outcome };
+        let Some(cluster) = raftlock::single_server_cluster(status) else { return outcome };
+
+        let ask = |target| raftlock::cluster_at(environment, target);
+        single_server.check(&server, &cluster, ask).await.map_err(AttemptError::Foreign)?;
+
+        let limit = self.limit.saturating_sub(started.elapsed());
+        let elapsed = self.elapsed + started.elapsed();
+        let again = Attempt { elapsed, limit, excludes_single_server: false, ..self };
+        await_response(call(again), limit).await
     }
 }
 
@@ -154,7 +185,9 @@ fn rejected(status: &Status) -> Failure {
 pub fn failed(status: Status) -> Failure {
     match classify(status) {
         AttemptError::Rejected(status) => rejected(&status),
-        AttemptError::NotDone(why) | AttemptError::Unknown(why) => Failure::NoLeader(why),
+        AttemptError::NotDone(why) | AttemptError::Unknown(why) | AttemptError::Foreign(why) => {
+            Failure::NoLeader(why)
+        }
     }
 }
 
@@ -299,6 +332,8 @@ enum AttemptError {
     NotDone(String),
     Unknown(String),
     Rejected(Status),
+    /// The server is a cluster by itself, and another endpoint belongs to a different one.
+    Foreign(String),
 }
 
 /// Tries all endpoints, round after round, until the time limit is reached.
@@ -339,6 +374,12 @@ impl Rounds<'_> {
     ) -> Result<A, NoResponse> {
         let mut limit = PATIENCE + self.wait;
         let mut dials = Dials::new(&self.target.environment, &self.target.endpoints, limit);
+        let environment = &self.target.environment;
+        let single_server = SingleServerCheck::new(
+            self.target.endpoints.clone(),
+            environment.resolve.clone(),
+            SURVEY_LIMIT,
+        );
         let mut abandoned = VecDeque::new();
         let is_probed = self.is_idempotent && self.lasts.is_zero();
 
@@ -348,9 +389,13 @@ impl Rounds<'_> {
             let outcome = match channel {
                 Ok(_) if left < LAST_MOMENT => continue,
                 Ok(channel) => {
-                    let attempt = self.attempt(channel.clone(), left);
-                    let limit = attempt.limit;
-                    let mut response = Box::pin(await_response(call(attempt), limit));
+                    let attempt = Attempt {
+                        excludes_single_server: single_server.is_needed(dials.addresses()),
+                        ..self.attempt(channel.clone(), left)
+                    };
+                    let server = endpoint.clone();
+                    let mut response =
+                        Box::pin(attempt.make(&call, server, &single_server, environment));
                     tokio::select! {
                         biased;
                         outcome = &mut response => outcome,
@@ -374,6 +419,10 @@ impl Rounds<'_> {
             match outcome {
                 Ok(response) => return Ok(response),
                 Err(AttemptError::Rejected(status)) => return Err(NoResponse::Rejected(status)),
+                Err(AttemptError::Foreign(why)) => {
+                    self.misses.insert(endpoint, why);
+                    continue;
+                }
                 Err(AttemptError::NotDone(why)) => drop(self.misses.insert(endpoint, why)),
                 Err(AttemptError::Unknown(why)) => {
                     self.misses.insert(endpoint, why);
@@ -425,6 +474,7 @@ impl Rounds<'_> {
             elapsed: (PATIENCE + self.wait).saturating_sub(left),
             is_retry: self.any_unknown,
             limit: left + self.lasts,
+            excludes_single_server: false,
         }
     }
 
@@ -531,7 +581,7 @@ mod tests {
         match classify(status) {
             AttemptError::NotDone(_) => "not done",
             AttemptError::Unknown(_) => "unknown",
-            AttemptError::Rejected(_) => "rejected",
+            AttemptError::Rejected(_) | AttemptError::Foreign(_) => "rejected",
         }
     }
 

@@ -89,6 +89,11 @@ impl Dials {
         }
     }
 
+    /// How many addresses have been resolved so far.
+    pub fn addresses(&self) -> usize {
+        self.dialed.len() + self.waiting.len()
+    }
+
     /// The time that remains of `limit`.
     pub fn left(&self) -> Duration {
         self.until.saturating_duration_since(Instant::now())

@@ -6,6 +6,7 @@
 //! lane            classifies requests for `pacing`
 //! identify        authenticates the caller of each request
 //! connection_jwt  tracks a connection's latest JWT, so that the connection closes when the JWT expires
+//! single_server   warns a client with several addresses that this server is a cluster by itself
 //! call_metrics    counts and times unary calls
 //! ```
 
@@ -14,6 +15,7 @@ pub mod connection_jwt;
 pub mod identify;
 mod lane;
 pub mod pacing;
+pub mod single_server;
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};

@@ -2,7 +2,9 @@
 
 use std::fs;
 
-use crate::cli_support::{Running, Server, serve};
+use raftlock_harness::proxy::Proxy;
+
+use crate::cli_support::{Running, Server, finish, raftlock, serve};
 
 #[test]
 fn hold_needs_an_open_stdin() {
@@ -80,4 +82,20 @@ fn only_a_new_server_rejects_a_misspelled_variable() {
     let mut server = Server::with(|serve| _ = serve.envs(unrelated));
     server.stop(libc::SIGTERM);
     server.start_with(|serve| _ = serve.env("RAFTLOCK_SEED", "x").arg("--remove-dead-after=1M"));
+}
+
+#[test]
+fn unrelated_single_servers_grant_nothing() {
+    let (a, b) = (Server::start(), Server::start());
+    let with = |endpoints: [&str; 2], line: &str| {
+        finish(raftlock(["--endpoints", &endpoints.join(",")].into_iter().chain(line.split(' '))))
+    };
+    for line in ["lock job", "run job -- echo ran"] {
+        let done = with([&a.address, &b.address], line).exits(69).complains(&["--seeds"]);
+        assert_eq!(done.stdout, "");
+    }
+
+    let proxy = Proxy::to(&a.address);
+    with([&a.address, &proxy.address], "lock job").exits(0);
+    b.run(["lock", "job"]).exits(0);
 }

@@ -8,6 +8,7 @@
 pub mod driver;
 
 mod contract;
+mod endpoints;
 mod events;
 mod failures;
 mod features;
