@@ -6,7 +6,6 @@ use std::time::{Duration, SystemTime};
 
 use raftlock_proto::limits::KEEP_MIN;
 
-use crate::error::Done;
 use crate::system::environment::LeaseClock;
 use crate::system::steady;
 
@@ -105,17 +104,17 @@ impl RunStart {
         (self.clock)().saturating_sub(self.measured)
     }
 
-    /// If this run was skipped only because `owner`'s previous run was late, returns the same run
-    /// with a gap that makes it due. A host's timer never fires twice in a period, so its own run
-    /// from over half a period ago belongs to the previous one. Another host's run may not.
-    pub(crate) fn after_own_late_run(&self, done: &Done, owner: &str) -> Option<RunStart> {
+    /// Returns the same run with a gap that makes it due, if this client's own run from `last_run`
+    /// ago has caused a skip. A host's timer never fires twice in a period, so its own run from over
+    /// half a period ago belongs to the previous one. Another host's run may not.
+    pub(crate) fn after_own_run(&self, last_run: Duration) -> Option<RunStart> {
         let half = self.schedule.period / 2;
-        let was_late = self.schedule.min_gap.is_none() && done.last_run? > half;
-        (was_late && self.is_own(&done.owner, owner))
-            .then(|| RunStart { schedule: self.schedule.min_gap(half), ..self.clone() })
+        let was_late = self.schedule.min_gap.is_none() && last_run > half;
+        was_late.then(|| RunStart { schedule: self.schedule.min_gap(half), ..self.clone() })
     }
 
-    fn is_own(&self, reported: &str, owner: &str) -> bool {
+    /// Whether the owner that a server `reported` is this client, whose name is `owner`.
+    pub(crate) fn is_own(&self, reported: &str, owner: &str) -> bool {
         let matches = |reported: &str| match self.owns_hosts_runs {
             true => host_of(reported) == host_of(owner),
             false => reported == owner,

@@ -78,11 +78,8 @@ impl LockBuilder {
         work: impl AsyncFnOnce(&LockGuard) -> Result<(), E>,
     ) -> Result<bool, E> {
         let elapsed = self.wanted.lock.run.as_ref().map_or(Duration::ZERO, |run| run.elapsed());
-        let run = Arc::new(RunStart::new(
-            schedule.into(),
-            elapsed,
-            self.handle.shared.clock.clone(),
-        ));
+        let run =
+            Arc::new(RunStart::new(schedule.into(), elapsed, self.handle.shared.clock.clone()));
 
         let guard = match self.for_run(run.clone()).acquire_job().await? {
             Ok(guard) => guard,
@@ -185,7 +182,8 @@ impl LockBuilder {
             let outcome = first.await;
             if let Err(Error::Done(done)) = &outcome
                 && let Some(run) = &self.wanted.lock.run
-                && let Some(run) = run.after_own_late_run(done, &self.handle.shared.owner)
+                && run.is_own(&done.owner, &self.handle.shared.owner)
+                && let Some(run) = done.last_run.and_then(|last_run| run.after_own_run(last_run))
             {
                 let mut second = self.for_run(Arc::new(run));
                 let wait = &mut second.wanted.wait;

@@ -37,9 +37,18 @@ async fn an_outage_between_two_runs_skips_neither() {
 }
 
 #[test]
+fn a_hosts_own_late_run_does_not_cancel_its_next_one() {
+    let server = Server::start();
+    assert_eq!(every(&server, "1d --started-at 17h").stdout, "ran\n");
+    assert_eq!(every(&server, "1d --min-gap 20h").stdout, "");
+    assert_eq!(every(&server, "1d").stdout, "ran\n");
+    assert_eq!(every(&server, "1d").stdout, "");
+}
+
+#[test]
 fn a_skip_is_reported_only_if_the_last_run_is_more_than_half_a_period_old() {
     let server = Server::start();
-    assert_eq!(every(&server, "1d --started-at 13h").stdout, "ran\n");
+    assert_eq!(every(&server, "1d --started-at 13h --id another-host").stdout, "ran\n");
     let same_run = every(&server, "1d --started-at 2h");
     assert_eq!((same_run.stdout.as_str(), same_run.stderr.as_str()), ("", ""));
     let skipped = every(&server, "1d").complains(&["skipped job", "started 1", "--min-gap"]);

@@ -98,3 +98,42 @@ async fn at_the_done_mark_limit_a_job_fails_before_it_starts() {
     driver.ask("again", "every report period=1000", "working").await;
     driver.ask("again", "finish", "ran").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/conformance/run"]
+async fn a_late_run_cancels_only_the_next_run_of_another_host() {
+    const HOUR_MS: u64 = 3_600_000;
+    let daily = format!("period={}", 24 * HOUR_MS);
+    let (cluster, mut late, sdk) = start(1).await;
+    let mut other = Driver::start(&cluster.endpoints()).await;
+
+    // Yesterday's run was seven hours late.
+    late.ask("1", &format!("every report {daily} age={}", 17 * HOUR_MS), "working").await;
+    late.ask("1", "finish", "ran").await;
+    other.ask("2", &format!("every report {daily}"), "done").await;
+    late.ask("3", &format!("every report {daily} gap={}", 20 * HOUR_MS), "done").await;
+
+    late.ask("4", &format!("every report {daily}"), "working").await;
+    late.ask("4", "finish", "ran").await;
+    late.ask("5", &format!("every report {daily}"), "done").await;
+
+    let mark = sdk.get("report").await.expect("it serves").holders.remove(0);
+    assert!(mark.remaining > Duration::from_millis(19 * HOUR_MS), "{mark:?}");
+    assert!(!cluster.log(0).contains("done mark cleared early"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/conformance/run"]
+async fn an_overdue_run_is_made_up_once_and_does_not_delay_the_next() {
+    let (cluster, mut a, sdk) = start(1).await;
+    let mut b = Driver::start(&cluster.endpoints()).await;
+    let overdue = "every report period=3600000 age=3500000";
+
+    a.ask("1", overdue, "working").await;
+    a.ask("1", "finish", "ran").await;
+    let mark = sdk.get("report").await.expect("it serves").holders.remove(0);
+    assert!(mark.remaining > Duration::from_secs(2_900), "{mark:?}");
+    b.ask("2", overdue, "done").await;
+
+    b.ask("3", "every report period=3600000", "working").await;
+}
