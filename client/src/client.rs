@@ -521,12 +521,23 @@ impl Client {
     ///
     /// Closing starts when the future is first polled, and continues even if the future is dropped.
     pub async fn close(&self) {
+        self.close_as(Some(Caller::current())).await;
+    }
+
+    /// Like [`close`](Client::close), but also waits for the guards of the calling thread, which may
+    /// belong to other asyncio tasks. For the Python package; not part of the stable API.
+    #[doc(hidden)]
+    pub async fn close_without_caller(&self) {
+        self.close_as(None).await;
+    }
+
+    async fn close_as(&self, caller: Option<Caller>) {
         let (done, closed) = oneshot::channel();
         if self.handle.check_process().is_ok() {
             if let Some(hook) = &self.handle.shared.hook {
                 hook.detach_if_current();
             }
-            self.handle.send(KeeperCommand::Close { caller: Caller::current(), done });
+            self.handle.send(KeeperCommand::Close { caller, done });
             // An error means that the keeper has already exited.
             let _ = closed.await;
         }

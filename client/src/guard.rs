@@ -130,6 +130,14 @@ impl LockGuard {
         self.cell.exempt_from_close_wait();
     }
 
+    /// Whether the current task or thread acquired this guard.
+    ///
+    /// For the server; not part of the stable API.
+    #[doc(hidden)]
+    pub fn was_acquired_by_caller(&self) -> bool {
+        self.cell.acquirer.get() == Some(&Caller::current())
+    }
+
     /// Returns the lock name, or the first name if the guard holds several locks.
     pub fn name(&self) -> &str {
         self.cell.name()

@@ -174,7 +174,7 @@ async fn run(state: Arc<Mutex<StubState>>, mut commands: mpsc::UnboundedReceiver
         tokio::select! {
             command = commands.recv() => match command {
                 Some(KeeperCommand::Close { caller, done }) => {
-                    locked(&state).holds.values().for_each(|hold| hold.cell.on_close(Some(caller)));
+                    locked(&state).holds.values().for_each(|hold| hold.cell.on_close(caller));
                     is_closing = true;
                     closers.push((done, Instant::now()));
                 }

@@ -170,8 +170,9 @@ async fn shared_semaphore_and_multi_lock_guards_work_against_a_real_cluster() {
     // The error of a wait that timed out names the holder.
     let error = b.lock("x").wait(Duration::from_millis(200)).await.expect_err("held");
     assert!(error.to_string().contains('a'), "{error}");
+    drop(all);
     a.close().await;
-    assert!(b.get("x").await.expect("read").is_free(), "close frees everything");
+    assert!(b.get("x").await.expect("read").is_free(), "close waits for the release");
     b.close().await;
     cluster.end().await;
 }

@@ -277,7 +277,7 @@ impl Client {
     fn close(&self, py: Python<'_>) -> PyResult<Call> {
         let client = self.started(py)?;
         let closed = async move {
-            client.close().await;
+            client.close_without_caller().await;
             Ok(())
         };
         Ok(Call::new(closed, convert::none))

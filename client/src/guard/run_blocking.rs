@@ -69,7 +69,8 @@ impl LockGuard {
                 if stop.is_cancelled() {
                     return Err(Error::Stopped);
                 }
-                let output = Block::new(handle, cell).enclose_blocking(|| span.in_scope(|| work(stop)));
+                let output =
+                    Block::new(handle, cell).enclose_blocking(|| span.in_scope(|| work(stop)));
                 running.complete().map(|()| output)
             };
 

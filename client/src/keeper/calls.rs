@@ -175,7 +175,7 @@ impl Keeper {
         self.recent_time = now.boot;
 
         match command {
-            KeeperCommand::Close { caller, done } => self.close(Some((caller, done))),
+            KeeperCommand::Close { caller, done } => self.close(caller, Some(done)),
             KeeperCommand::Skipped { name, last_run } => self.reporter.skipped(&name, last_run),
             KeeperCommand::WorkEnded => {}
             KeeperCommand::End { request, action, keep, limit, reply }

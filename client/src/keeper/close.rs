@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::{CallId, Keeper, Slot};
-use crate::error::{Error, LostReason};
+use crate::error::Error;
 use crate::session::ClientSession;
 use crate::session::hold::HoldEvent;
 use crate::session::lease::Now;
@@ -44,8 +44,7 @@ impl Closing {
 impl Keeper {
     /// Starts closing the client. Waiting callers get an error immediately, and guards report their
     /// locks as lost before the cluster frees them.
-    pub(super) fn close(&mut self, call: Option<(Caller, oneshot::Sender<()>)>) {
-        let (caller, done) = call.unzip();
+    pub(super) fn close(&mut self, caller: Option<Caller>, done: Option<oneshot::Sender<()>>) {
         let now = self.now();
         let closing = self.closing.get_or_insert_default();
         closing.callers.extend(done);
@@ -105,7 +104,8 @@ impl Keeper {
             in_use.insert(slot);
             if !cell.hold().is_bare_guard() {
                 renewed.insert(slot);
-            } else if self.closing.as_mut().is_some_and(|closing| closing.expiring.insert(request)) {
+            } else if self.closing.as_mut().is_some_and(|closing| closing.expiring.insert(request))
+            {
                 self.end_with_lease(slot, request);
             }
         }

@@ -86,7 +86,7 @@ pub(crate) enum KeeperCommand {
     },
     // `done` is dropped when `Client::close` may return.
     Close {
-        caller: Caller,
+        caller: Option<Caller>,
         done: oneshot::Sender<()>,
     },
 }

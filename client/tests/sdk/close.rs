@@ -24,7 +24,7 @@ async fn ended(keeper: &Mutex<Option<JoinHandle<()>>>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn closing_frees_all_locks_and_later_calls_fail() {
+async fn closing_signals_the_holders_and_later_calls_fail() {
     let (mut server, client, keeper) = watched().await;
     let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
@@ -35,11 +35,12 @@ async fn closing_frees_all_locks_and_later_calls_fail() {
         let client = client.clone();
         tokio::spawn(async move { client.close().await })
     };
-    // The guard reports the loss before the cluster frees the lock.
     assert_eq!(guard.lost().await, LostReason::ClientClosed);
     assert_eq!(guard.state(), GuardState::Lost(LostReason::ClientClosed));
     assert_eq!(waiting.await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
     assert_eq!(stream.cancel().await.ticket, 2);
+    drop(guard);
+    assert_eq!(stream.release().await.token, 5);
     assert_eq!(stream.close().await.session, 1);
     assert!(!closing.is_finished());
     assert_eq!(client.lock("m").await.unwrap_err().kind(), ErrorKind::Closed);
@@ -48,7 +49,6 @@ async fn closing_frees_all_locks_and_later_calls_fail() {
     stream.ends().await;
     assert_eq!(client.lock("m").await.unwrap_err().kind(), ErrorKind::Closed);
     assert_eq!(client.get("m").await.unwrap_err().kind(), ErrorKind::Closed);
-    assert_eq!(guard.release().await.unwrap_err().kind(), ErrorKind::Lost);
     client.close().await;
     ended(&keeper).await;
 }
@@ -89,7 +89,9 @@ async fn a_close_is_retried_on_the_next_stream() {
 async fn a_rejected_close_is_retried_until_it_succeeds() {
     let (mut server, client, keeper) = watched().await;
     let mut stream = open_stream(&mut server, &client).await;
-    let guard = stream.grant(&client, "k", s(60.0), 5).await;
+    drop(stream.grant(&client, "k", s(60.0), 5).await);
+    stream.release().await;
+    stream.finished(1, 1).await;
     let started = Instant::now();
     let closing = tokio::spawn(async move { client.close().await });
     for reason in ["QUEUE_BUSY", "NOT_LEADER", "OUTCOME_UNKNOWN"] {
@@ -98,12 +100,11 @@ async fn a_rejected_close_is_retried_until_it_succeeds() {
     }
     assert_eq!(stream.close().await.session, 1);
     stream.error(1, 0, "NOT_ATTACHED").await;
-    stream.resumed(1, &[(1, 5)], &[]).await;
+    stream.resumed(1, &[], &[]).await;
     assert_eq!(stream.close().await.session, 1);
     stream.lost(1, Reason::Closed).await;
     closing.await.unwrap();
     assert!(started.elapsed() < s(1.0), "{:?}", started.elapsed());
-    assert!(!guard.is_held());
     ended(&keeper).await;
 }
 

@@ -91,14 +91,9 @@ async fn a_hook_that_panics_gets_all_events_before_close_returns() {
         client.once("job", s(60.0), async |_| Ok::<_, raftlock::Error>(())).await.unwrap();
     }
     drop(client.lock("dropped").await.unwrap());
-    let _held = client.lock("held").await.unwrap();
     client.close().await;
     let events = Vec::from_iter(events.try_iter());
-    assert_eq!(
-        kinds(&events),
-        ["acquired", "released", "skipped", "acquired", "released", "acquired", "lost"]
-    );
-    assert!(matches!(events[6], LockEvent::Lost { reason: LostReason::ClientClosed, .. }));
+    assert_eq!(kinds(&events), ["acquired", "released", "skipped", "acquired", "released"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -624,7 +624,7 @@ async fn a_long_ttl_does_not_delay_failover_from_an_unresponsive_server() {
     next.open(1).await;
     next.acquire().await;
     next.granted(1, 1, 5).await;
-    let _guard = waiting.await.unwrap().unwrap();
+    let guard = waiting.await.unwrap().unwrap();
     // The same timeout applies to a resume while a lock is held, and to a close.
     drop(next);
     let mut silent = a.stream().await;
@@ -633,12 +633,15 @@ async fn a_long_ttl_does_not_delay_failover_from_an_unresponsive_server() {
     let mut next = b.stream().await;
     assert!(asked.elapsed() < s(2.1), "resumed after {:?}", asked.elapsed());
     next.resumed(1, &[(1, 5)], &[]).await;
+    drop(guard);
+    next.release().await;
+    next.finished(1, 1).await;
     let closing = tokio::spawn(async move { client.close().await });
     next.close().await;
     let asked = Instant::now();
     let mut last = a.stream().await;
     assert!(asked.elapsed() < s(2.1), "closed after {:?}", asked.elapsed());
-    last.resumed(1, &[(1, 5)], &[]).await;
+    last.resumed(1, &[], &[]).await;
     last.close().await;
     last.lost(1, v1::session_lost::Reason::Closed).await;
     closing.await.unwrap();

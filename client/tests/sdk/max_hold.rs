@@ -67,13 +67,15 @@ async fn release_or_finish_after_the_limit_frees_the_lock_and_reports_the_loss()
 }
 
 #[tokio::test(start_paused = true)]
-async fn closing_the_client_frees_a_lock_past_its_maximum_hold_time() {
+async fn closing_the_client_neither_frees_nor_awaits_a_lock_past_its_maximum_hold_time() {
     let (_net, mut server, client) = pair().await;
     let mut stream = open_stream(&mut server, &client).await;
     let guard = overdue(&mut stream, client.lock("k")).await;
-    tokio::spawn(async move { client.close().await });
-    assert_eq!(stream.close().await.session, 1);
+    let closing = tokio::spawn(async move { client.close().await });
+    assert!(stream.is_quiet_for(s(0.1)).await && closing.is_finished());
     assert_eq!(guard.state(), GuardState::Lost(LostReason::MaxHold));
+    drop(guard);
+    stream.release().await;
 }
 
 /// A lock delay keeps a lost lock from other clients for a while. A release or a close would skip

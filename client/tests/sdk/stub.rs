@@ -59,7 +59,9 @@ async fn closing_the_stub_keeps_a_lock_under_running_work() {
     let mut work = guard.begin_work().unwrap();
     // The work does not end, so this returns at its time limit.
     soon("the close", client.close()).await;
-    assert!(stub.is_held("k") && !stub.is_held("idle") && !idle.is_held());
+    assert!(stub.is_held("k") && stub.is_held("idle") && !idle.is_held());
+    idle.release().await.unwrap();
+    assert!(!stub.is_held("idle"));
     assert_eq!(client.lock("later").await.unwrap_err().kind(), ErrorKind::Closed);
     work.complete().unwrap();
     guard.finish(s(60.0)).await.unwrap();

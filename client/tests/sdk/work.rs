@@ -45,6 +45,7 @@ async fn closing_after_a_canceled_run_leaves_the_lock_to_expire() {
     let mut stream = open_stream(&mut server, &client).await;
     let guard = with_delay(&mut stream, &client).await;
     timeout(s(1.0), guard.run(pending::<()>())).await.unwrap_err();
+    drop(guard);
     let started = Instant::now();
     client.close().await;
     assert!(started.elapsed() < s(1.0));
@@ -101,8 +102,8 @@ async fn work_that_may_have_noticed_the_close_does_not_complete() {
         client.close().await;
         assert!(!may_continue(&guard));
         assert!(matches!(work.complete(), Err(Error::Lost(LostReason::ClientClosed))));
-        // The guard is still alive.
-        drop(work);
+        drop((work, guard));
+        stream.release().await;
         stream.close().await;
     }
 }

@@ -342,24 +342,24 @@ impl Coordinator {
         }
     }
 
-    /// Releases all locks and shuts the server down gracefully; see [`Node::shutdown`] for how long
-    /// that can take. Calls that are still waiting for a lock fail with
+    /// Releases the locks that the calling task acquired, and shuts the server down gracefully; see
+    /// [`Node::shutdown`] for how long that can take. The locks of other tasks are reported as lost,
+    /// and expire. Calls that are still waiting for a lock fail with
     /// [`CoordinatorError::NotConnected`]. You can connect again afterward.
     ///
     /// # Cancel safety
     /// Dropping the future stops the server as if it had crashed.
     pub async fn shutdown(&self) {
         let mut slot = self.node.lock().await;
-        *lock(&self.reach) = None;
+        self.disconnect();
         if let Some(node) = slot.take() {
             node.shutdown().await;
         }
-        // Dropping a guard normally sends a release. The shutdown has already released all locks,
-        // so dropping them now sends nothing.
+        // The server is gone, so dropping the remaining guards releases nothing.
         lock(&self.locks).clear();
     }
 
-    /// Releases all locks, permanently removes the server from its cluster, and stops it; see
+    /// Like [`shutdown`](Self::shutdown), but permanently removes the server from its cluster; see
     /// [`Node::leave`]. Use this if the data directory will be deleted, so that the other servers
     /// do not count this one as a failed member. The data directory cannot be reused.
     ///
@@ -370,13 +370,23 @@ impl Coordinator {
     /// Dropping the future stops the server as if it had crashed.
     pub async fn leave(&self) -> Result<(), CoordinatorError> {
         let mut slot = self.node.lock().await;
-        *lock(&self.reach) = None;
+        self.disconnect();
         let left = match slot.take() {
             Some(node) => node.leave().await,
             None => Ok(()),
         };
         lock(&self.locks).clear();
         Ok(left?)
+    }
+
+    /// Rejects further calls, and releases the caller's locks. Other tasks may still be working
+    /// under theirs.
+    fn disconnect(&self) {
+        *lock(&self.reach) = None;
+        lock(&self.locks).retain(|_, slot| match slot {
+            NameState::Granted(held) => !held.guard.was_acquired_by_caller(),
+            NameState::Asked(_) => true,
+        });
     }
 
     fn reach(&self) -> Result<RunningNode, CoordinatorError> {

@@ -29,7 +29,7 @@ impl Node {
     /// but may still be a member.
     pub async fn leave(self) -> Result<(), NodeError> {
         self.admin.ranks.note_stopping();
-        // Release the locks of this server's client while the server can still reach the leader.
+        // Let this server's client send its releases while the server can still reach the leader.
         self.in_process.close().await;
         let left = tokio::time::timeout(LEAVE_LIMIT, self.be_removed()).await;
         self.shutdown().await;

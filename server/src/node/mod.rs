@@ -4,7 +4,7 @@
 //! errors directly. A background task then finds the cluster and its leader. Until there is a
 //! leader, requests fail with `UNAVAILABLE`.
 //!
-//! A graceful shutdown closes the in-process client, which releases its locks, and transfers
+//! A graceful shutdown closes the in-process client, which waits for releases, and transfers
 //! leadership. It then asks other clients to switch servers and briefly waits for them, closes the
 //! ports, stops Raft, and checkpoints and closes the store. A server never exits the process:
 //! [`Node::failed`] reports fatal errors.
@@ -503,8 +503,8 @@ impl Node {
     }
 
     /// Shuts down gracefully. Closes the [client](Node::client), which marks its guards as lost and
-    /// then immediately releases its locks. Then transfers leadership and lets other clients switch
-    /// servers. After a disk or Raft failure, nothing more is written.
+    /// waits for their release. A lock that is not released by then expires. Then transfers
+    /// leadership and lets other clients switch servers. After a disk or Raft failure, nothing more is written.
     ///
     /// If the disk is responsive, this takes at most 5 s for [`Client::close`], plus three times
     /// the maximum election timeout, 3 s for other clients to disconnect, and 1 s for the

@@ -168,12 +168,20 @@ async fn calls_fail_while_disconnected_and_work_after_reconnecting() {
     })
     .await;
 
+    let of_another_task = tokio::spawn({
+        let coordinator = coordinator.clone();
+        async move { coordinator.lock("busy", LONG).await }
+    });
+    in_time(of_another_task).await.expect("no panic").expect("granted");
+
     in_time(coordinator.shutdown()).await;
     assert!(is_not_connected(in_time(waiting).await.expect("no panic").expect_err("shut down")));
     assert!(is_not_connected(coordinator.renew("k", LONG).await.expect_err("shut down")));
     assert_eq!(coordinator.token("k"), None);
     in_time(coordinator.connect()).await.expect("it starts again");
     assert!(in_time(coordinator.lock("k", LONG)).await.expect("shutdown released it") > token);
+    let busy = coordinator.client().expect("connected").get("busy").await.expect("a response");
+    assert!(!busy.is_free(), "the other task may still be working");
     coordinator.shutdown().await;
 }
 

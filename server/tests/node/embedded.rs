@@ -61,7 +61,7 @@ async fn a_leader_crash_loses_only_the_guards_of_its_own_client() {
 }
 
 #[tokio::test]
-async fn a_server_that_shuts_down_releases_its_locks_to_waiters() {
+async fn a_server_that_shuts_down_waits_for_its_holders_to_release() {
     let mut trio = Cluster::start(3).await;
     let leaving = trio.leader().await;
     let staying = (leaving + 1) % 3;
@@ -75,10 +75,12 @@ async fn a_server_that_shuts_down_releases_its_locks_to_waiters() {
     .await;
 
     let node = trio.nodes[leaving].take().expect("it is up");
-    in_time(tokio::spawn(node.shutdown())).await.expect("no panic");
+    let (token, stopping) = (guard.token(), tokio::spawn(node.shutdown()));
     assert_eq!(guard.lost().await, LostReason::ClientClosed);
+    drop(guard);
+    in_time(stopping).await.expect("no panic");
     let next = in_time(waiting).await.expect("no panic").expect("long before the TTL is over");
-    assert!(next.token() > guard.token());
+    assert!(next.token() > token);
     trio.end().await;
 }
 

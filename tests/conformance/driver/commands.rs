@@ -220,9 +220,12 @@ impl Driver {
                 .await
                 .unwrap_or_else(|error| Err(error.into()))
                 .map(|()| true),
-            "lead" => {
-                request.lock.lead(work).await.unwrap_or_else(|error| Err(error.into())).map(|()| true)
-            }
+            "lead" => request
+                .lock
+                .lead(work)
+                .await
+                .unwrap_or_else(|error| Err(error.into()))
+                .map(|()| true),
             "once" => request.lock.once(request.keep, work).await,
             _ => request.lock.every(request.schedule, work).await,
         };

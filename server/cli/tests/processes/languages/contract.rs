@@ -55,6 +55,9 @@ const CONTRACT: &[(Event, &str, &str, After)] = &[
     (Close, "lock delay=60000", "", Free),
     (Close, "block", "cancelled", Free),
     (Close, "once", "cancelled", Free),
+    // The work returns normally, although it has not finished.
+    (Close, "once quiet=1", "", Free),
+    (Close, "every quiet=1", "", Free),
     (Close, "block delay=60000", "cancelled", Held),
     (Close, "once delay=60000", "cancelled", Held),
     (Close, "lead delay=60000", "", Free),
@@ -98,6 +101,12 @@ async fn check(events: &[Event], ttl_ms: u32) {
     }
     if events.contains(&Close) {
         driver.ask("client", "client close", "closed").await;
+        for (name, _) in rows.iter().filter(|(_, row)| row.1.starts_with("lock")) {
+            driver.ask(name, "check", "invalid").await;
+            assert!(holder(&sdk, name).await.is_some(), "{name} was freed under its holder");
+            driver.ask(name, "release", "released").await;
+            assert!(holder(&sdk, name).await.is_none(), "{name} was not released");
+        }
         for (name, _) in rows.iter().filter(|(name, _)| name.contains("stubborn")) {
             is_renewed(&sdk, name).await;
         }
@@ -165,7 +174,7 @@ async fn lost_work_is_reported_and_sets_no_done_mark() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn closing_the_client_frees_no_lock_under_running_work() {
-    check(&[Close], 10_000).await;
+    check(&[Close], 15_000).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
