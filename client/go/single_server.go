@@ -8,6 +8,7 @@ package raftlock
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"slices"
@@ -160,8 +161,8 @@ func (c *cluster) compareClusterID(ctx context.Context, s *server, id string) er
 
 	ctx = context.WithValue(ctx, noForward{}, true)
 	ctx = context.WithValue(ctx, noSingleServer{}, true)
-	probe := request{Name: "probe", Token: 1}
-	response, err := c.roundTrip(ctx, conn, "GetLock", probe.marshal())
+	probe, _ := json.Marshal(request{Name: "probe", Token: 1}) // strings and numbers always marshal
+	response, err := c.roundTrip(ctx, conn, "GetLock", probe)
 	if err != nil {
 		return nil
 	}
