@@ -158,7 +158,7 @@ def _log_in_background(text: str) -> asyncio.Future[None] | None:
     return logged
 
 
-async def _wait_for_work(output: Any) -> Any:
+async def _wait_for_work(guard: AsyncGuard, output: Any) -> Any:
     """Returns a function's result once the work behind it has ended. The function need not be a coroutine function."""
     if hasattr(output, "__await__"):
         output = await output
@@ -166,8 +166,12 @@ async def _wait_for_work(output: Any) -> Any:
 
     is_pending = (is_asyncio_future(output) or is_thread_future(output)) and not output.done()
     if is_pending:
-        # The caller gets the future, and with it any error. Canceling this task cancels the future.
-        await asyncio.gather(asyncio.wrap_future(output), return_exceptions=True)
+        try:
+            # The caller gets the future, and with it any error. Canceling this task cancels the future.
+            await asyncio.gather(asyncio.wrap_future(output), return_exceptions=True)
+        finally:
+            if is_thread_future(output):
+                guard._stop_waiting_for(output)
     return output
 
 
@@ -370,7 +374,10 @@ class AsyncLock(LockBase["AsyncGuard"]):
         is_cancelled = guard._loss is not None and guard._loss.has_cancelled(error)
         try:
             # A coroutine that is destroyed after its event loop has closed counts as canceled too.
-            if self._keeps_delay(error) or (isinstance(error, GeneratorExit) and guard._loss is not None and guard._loss.is_loop_closed()):
+            is_destroyed = isinstance(error, GeneratorExit) and guard._loss is not None and guard._loss.is_loop_closed()
+            if guard._running_future is not None:
+                pass  # `end_block` leaves the release to the future.
+            elif self._keeps_delay(error) or is_destroyed:
                 guard._native.discard()
             else:
                 guard._complete()
@@ -413,8 +420,8 @@ class AsyncLock(LockBase["AsyncGuard"]):
 
         @functools.wraps(function)
         async def locked(*args: P.args, **kwargs: P.kwargs) -> T:
-            async with self:
-                output: T = await _wait_for_work(function(*args, **kwargs))
+            async with self as guard:
+                output: T = await _wait_for_work(guard, function(*args, **kwargs))
                 return output
 
         return locked
@@ -448,7 +455,7 @@ class AsyncLock(LockBase["AsyncGuard"]):
     async def _run_work(self, guard: AsyncGuard, work: Callable[[AsyncGuard], object]) -> Any:
         """Continues the guard's block in the current task."""
         self._client._blocks.add(guard, Block(self, current_task(), sys._getframe()))
-        return await _wait_for_work(work(guard))
+        return await _wait_for_work(guard, work(guard))
 
     async def _run_term(self, guard: AsyncGuard, work: Callable[[AsyncGuard], Awaitable[T]]) -> T:
         output: T = await self._run_work(guard, work)

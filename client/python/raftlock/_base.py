@@ -22,6 +22,7 @@ from ._unreleased import Acquisitions, KeptGuard, acquired, has_exited, keep
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
+    from concurrent.futures import Future
     from datetime import datetime, timedelta
     from types import FrameType, TracebackType
     from typing import Never, Self, TypeAlias
@@ -236,6 +237,8 @@ class GuardBase(KeptGuard):
         self._is_marked = False
         # Whether the client was closed during this guard's block.
         self._is_closed = False
+        # A future that the work has returned, and that outlives the block.
+        self._running_future: Future[object] | None = None
 
     @property
     def name(self) -> str:
@@ -282,7 +285,15 @@ class GuardBase(KeptGuard):
     def _end_block(self) -> None:
         _open_blocks.pop(self, None)
         self._client._blocks.remove(self)
-        self._native.end_block()
+        if self._running_future is None:
+            self._native.end_block()
+        else:
+            self._running_future.add_done_callback(lambda _: self._native.discard())
+
+    def _stop_waiting_for(self, future: Future[object]) -> None:
+        """A future that has started cannot be canceled, so it keeps the lock until it is done."""
+        if not future.cancel() and not future.done():
+            self._running_future = future
 
     def _complete(self) -> None:
         """Records that the block's work has returned or failed. The release reports a loss."""

@@ -76,12 +76,13 @@ def _wait_for_work(guard: Guard, output: T) -> T:
 def _wait_for_future(guard: Guard, future: Future[object]) -> None:
     is_done = threading.Event()
     future.add_done_callback(lambda _: is_done.set())
-    while not is_done.wait(LOSS_CHECK_INTERVAL):
-        if guard.state == "lost":
-            # Only a future that has not started can be canceled.
-            future.cancel()
-            guard._native.abandon_if_overdue()
-            guard.check()
+    try:
+        while not is_done.wait(LOSS_CHECK_INTERVAL):
+            if guard.state == "lost":
+                guard._native.abandon_if_overdue()
+                guard.check()
+    finally:
+        guard._stop_waiting_for(future)
 
 
 def result(call: _raftlock.Call[T], until: float = math.inf) -> T:
@@ -309,6 +310,8 @@ class Lock(LockBase["Guard"]):
     def __exit__(self, guard: Guard, error: BaseException | None) -> None:
         """Release the lock. Raise `LockLost` if it was lost during the block, unless the block raised an exception of its own."""
         try:
+            if guard._running_future is not None:
+                return
             if self._keeps_delay(error):
                 guard._native.discard()
                 return

@@ -12,8 +12,9 @@ from typing import Any
 
 import pytest
 import raftlock
+from conftest import LONG_TTL
 from raftlock.testing import AsyncStubClient, StubClient
-from raftlock_harness import WAIT_SECONDS
+from raftlock_harness import WAIT_SECONDS, until
 
 
 def rows() -> Iterator[int]:
@@ -126,6 +127,58 @@ def test_the_wait_for_a_future_ends_at_a_loss_or_a_close(cause: str) -> None:
         with pytest.raises(raftlock.LockLost) as lost:
             call.result(WAIT_SECONDS)
     assert lost.value.cause == cause
+
+
+def assert_held_until_done(client: raftlock.Client, name: str, future: Future[None]) -> None:
+    assert client.lock(name).acquire(timeout=0.2) is None
+    future.set_result(None)
+    until("the lock is released", lambda: not client.get(name).holders)
+
+
+def test_a_running_future_keeps_its_lock_after_a_close(client: raftlock.Client, name: str) -> None:
+    holder = raftlock.Client(connect_timeout=WAIT_SECONDS, default_ttl=LONG_TTL)
+    future = AwaitedFuture()
+    future.set_running_or_notify_cancel()
+    with ThreadPoolExecutor(2) as threads:
+        job = threads.submit(holder.once, name, lambda _: future, keep=600)
+        assert future.is_awaited.wait(WAIT_SECONDS)
+        threads.submit(holder.close)
+
+        assert isinstance(job.exception(WAIT_SECONDS), raftlock.LockLost)
+        assert_held_until_done(client, name, future)
+
+
+@pytest.mark.parametrize("kind", ["decorator", "once"])
+@pytest.mark.parametrize("stop", ["cancel", "close"])
+@pytest.mark.parametrize("is_running", [False, True])
+def test_a_canceled_call_keeps_its_lock_only_for_a_running_future(
+    client: raftlock.Client, name: str, kind: str, stop: str, is_running: bool
+) -> None:
+    holder = raftlock.AsyncClient(connect_timeout=WAIT_SECONDS, default_ttl=LONG_TTL)
+    future = AwaitedFuture()
+    if is_running:
+        future.set_running_or_notify_cancel()
+
+    async def work(*_: object) -> Future[None]:
+        return future
+
+    async def main() -> None:
+        call = asyncio.create_task(holder.once(name, work, keep=600) if kind == "once" else holder.lock(name)(work)())
+        assert await asyncio.to_thread(future.is_awaited.wait, WAIT_SECONDS)
+        if stop == "cancel":
+            call.cancel()
+        else:
+            closing.append(asyncio.create_task(holder.close()))
+        with pytest.raises(asyncio.CancelledError if stop == "cancel" else raftlock.LockLost):
+            await call
+
+    closing: list[asyncio.Task[None]] = []
+    asyncio.run(main())
+    if is_running:
+        assert_held_until_done(client, name, future)
+    else:
+        assert future.cancelled()
+        until("the lock is released", lambda: not client.get(name).holders)
 
 
 def test_a_loss_cancels_a_returned_task() -> None:
