@@ -10,7 +10,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use raftlock::{Client, FencingToken, LockGuard, LostReason};
+use raftlock::{Client, FencingToken, LockGuard, LostReason, Work};
 use tokio::sync::watch;
 
 use crate::cluster::members::MemberView;
@@ -131,6 +131,8 @@ struct HeldName {
     /// A renewal holds this mutex while it uses a clone of `guard`. A release consumes the guard,
     /// so it takes the mutex to wait until no clone exists.
     turn: Arc<tokio::sync::Mutex<()>>,
+    /// Makes a shutdown wait for the release. `None` if the lock was lost right after its grant.
+    work: Option<Work>,
 }
 
 impl HeldName {
@@ -273,11 +275,13 @@ impl Coordinator {
     /// If the future is dropped while it waits for another task's renewal, the lock is not
     /// released. After that point, the release completes in the background.
     pub async fn release(&self, name: &str) -> Result<(), CoordinatorError> {
-        self.reach()?;
-        let (token, turn) = self.look(name, HeldName::token_and_turn)?;
+        // A holder can still release its lock during a shutdown.
+        let held = self.look(name, HeldName::token_and_turn);
+        let (token, turn) = held.map_err(|error| self.reach().err().unwrap_or(error))?;
         let _turn = turn.lock().await;
 
-        let guard =
+        // Work that ended before the release would count as stopped by the shutdown.
+        let (guard, _work) =
             self.take(name, token).ok_or_else(|| not_held(name, Some(LostReason::Released)))?;
         guard.release().await.map_err(|error| self.explain(name, error))
     }
@@ -344,7 +348,7 @@ impl Coordinator {
 
     /// Releases the locks that the calling task acquired, and shuts the server down gracefully; see
     /// [`Node::shutdown`] for how long that can take. The locks of other tasks are reported as lost,
-    /// and expire. Calls that are still waiting for a lock fail with
+    /// and expire unless they are released within 5 s. Calls that are still waiting for a lock fail with
     /// [`CoordinatorError::NotConnected`]. You can connect again afterward.
     ///
     /// # Cancel safety
@@ -419,12 +423,14 @@ impl Coordinator {
         }
     }
 
-    /// Removes and returns the guard, if its fencing token is still `token`. The caller holds
+    /// Removes and returns the guard and its work, if its fencing token is still `token`. The caller holds
     /// `HeldName::turn`, so no other task has a clone of the guard.
-    fn take(&self, name: &str, token: FencingToken) -> Option<LockGuard> {
+    fn take(&self, name: &str, token: FencingToken) -> Option<(LockGuard, Option<Work>)> {
         let mut locks = lock(&self.locks);
         match locks.remove(name)? {
-            NameState::Granted(held) if held.guard.token() == token => Arc::into_inner(held.guard),
+            NameState::Granted(held) if held.guard.token() == token => {
+                Some((Arc::into_inner(held.guard)?, held.work))
+            }
             other => {
                 locks.insert(name.to_owned(), other);
                 None
@@ -461,7 +467,8 @@ struct PendingName {
 impl PendingName {
     fn granted(self, guard: LockGuard) -> FencingToken {
         let token = guard.token();
-        let held = HeldName { guard: Arc::new(guard), turn: Arc::default() };
+        let work = guard.begin_work().ok();
+        let held = HeldName { guard: Arc::new(guard), turn: Arc::default(), work };
         let mut locks = lock(&self.locks);
         // The reservation is gone if the coordinator was shut down in the meantime. The lock is
         // then already lost, so do not record it.

@@ -228,3 +228,24 @@ async fn connect_reports_an_invalid_server_configuration() {
     let error = coordinator.connect().await.expect_err("an invalid address");
     assert!(error.to_string().contains("bind"), "{error}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shutdown_waits_for_another_tasks_release() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let coordinator =
+        Arc::new(Coordinator::new("127.0.0.1:0", Vec::<String>::new(), config(dir.path())));
+    in_time(coordinator.connect()).await.expect("it starts");
+    let holder = coordinator.clone();
+    let (granted, is_granted) = tokio::sync::oneshot::channel();
+    let holding = tokio::spawn(async move {
+        holder.lock("k", LONG).await.expect("granted");
+        let lost = holder.lost("k").expect("held");
+        granted.send(()).expect("the test waits");
+        lost.await;
+        holder.release("k").await
+    });
+    in_time(is_granted).await.expect("no panic");
+
+    in_time(coordinator.shutdown()).await;
+    in_time(holding).await.expect("no panic").expect("released");
+}
