@@ -397,6 +397,11 @@ impl Keeper {
             (Timer::WaitEnd, CallState::Acquiring { slot, .. }) => {
                 if self.sessions.get(*slot).is_some_and(|session| session.is_attached()) {
                     self.set_timer(request, now.at + WAIT_GRACE, Timer::WaitGrace);
+                } else if let Some(ends) = self.streams.single_server.first_survey_ends()
+                    && now.at < ends + WAIT_GRACE
+                {
+                    // A server has responded, but the client is still checking its other endpoints.
+                    self.set_timer(request, ends + WAIT_GRACE, Timer::WaitGrace);
                 } else {
                     self.stop_waiting(now, request);
                 }

@@ -141,7 +141,7 @@ struct AttemptLimits {
 pub(super) struct ServerStreams {
     resolve: Option<Resolve>,
     connector: Connector,
-    single_server: Arc<SingleServerCheck>,
+    pub single_server: Arc<SingleServerCheck>,
     /// The source of all of this client's random choices.
     pub random: Random,
     keeper_events: mpsc::Sender<KeeperEvent>,

@@ -5,12 +5,12 @@
 //! addresses for their cluster ID. A cluster of several servers never causes this extra work.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::system::environment::{ConnectTarget, Resolve};
 
@@ -23,6 +23,7 @@ pub struct SingleServerCheck {
     endpoints: Vec<String>,
     resolve: Option<Resolve>,
     limit: Duration,
+    first_survey: OnceLock<Instant>,
     /// The cluster ID of each server that was rejected, and why. Otherwise that server would be
     /// accepted whenever the others are down.
     rejected: Mutex<BTreeMap<String, (String, String)>>,
@@ -31,12 +32,23 @@ pub struct SingleServerCheck {
 impl SingleServerCheck {
     /// `endpoints` are the client's, as configured.
     pub fn new(endpoints: Vec<String>, resolve: Option<Resolve>, limit: Duration) -> Self {
-        SingleServerCheck { endpoints, resolve, limit, rejected: Mutex::default() }
+        SingleServerCheck {
+            endpoints,
+            resolve,
+            limit,
+            first_survey: OnceLock::new(),
+            rejected: Mutex::default(),
+        }
     }
 
     /// Whether the client must check, given how many addresses it has resolved so far.
     pub fn is_needed(&self, addresses: usize) -> bool {
         self.endpoints.len() > 1 || addresses > 1
+    }
+
+    /// When the first survey ends at the latest, if one has started.
+    pub(crate) fn first_survey_ends(&self) -> Option<Instant> {
+        Some(*self.first_survey.get()? + self.limit)
     }
 
     /// Fails with the reason if `server`, which is alone in `cluster`, must be skipped. `ask`
@@ -53,6 +65,7 @@ impl SingleServerCheck {
             return Err(why.clone());
         }
 
+        self.first_survey.get_or_init(Instant::now);
         let survey = timeout(self.limit, self.find_other_cluster(cluster, ask));
         let Ok(Some((address, other))) = survey.await else { return Ok(()) };
         let why = format!(

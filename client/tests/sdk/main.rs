@@ -20,6 +20,7 @@ mod replacement;
 mod run_blocking;
 #[cfg(unix)]
 mod sigterm;
+mod single_server;
 mod spread;
 mod stub;
 mod threads;
