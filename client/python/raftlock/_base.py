@@ -137,7 +137,7 @@ class ClientBase(Generic[LockT]):
 
     def _close(self, caller: object) -> _raftlock.Call[None]:
         for guard in self._acquired_guards():
-            if guard._was_acquired_by(caller):
+            if not guard._delays_close_by(caller):
                 guard._native.exempt_from_close_wait()
         for reader in self._readers:
             reader.detach_if_current()

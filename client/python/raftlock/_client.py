@@ -269,7 +269,7 @@ class Client(ClientBase["Lock"]):
         if threading.current_thread() in threads:
             # The close cannot complete under the caller's own block. But a signal handler may terminate the process next.
             is_releasing = self._releases.pending or self._has_discarded_guards
-            has_other_holders = len(threads) > 1 or not all(guard._was_acquired_by(caller) for guard in self._acquired_guards())
+            has_other_holders = len(threads) > 1 or any(guard._delays_close_by(caller) for guard in self._acquired_guards())
             has_others = is_releasing or has_other_holders
             with contextlib.suppress(TimeoutError):
                 result(closing, time.monotonic() + (RELEASE_LIMIT if has_others else 0))

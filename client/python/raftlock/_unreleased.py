@@ -61,6 +61,11 @@ class KeptGuard:
     def _was_acquired_by(self, caller: object) -> bool:
         return caller is not None and self._acquired_by is not None and self._acquired_by() is caller
 
+    def _delays_close_by(self, caller: object) -> bool:
+        """`close` waits for a release only if the guard's acquirer is another thread or task that is still running."""
+        acquirer = self._acquired_by() if self._acquired_by is not None else None
+        return acquirer is not caller and not has_exited(acquirer)
+
     def _discard_for_close(self) -> None:
         """Its lock object keeps the guard, so that a later release raises `LockLost`."""
         acquired.discard(self)

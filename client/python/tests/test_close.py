@@ -74,6 +74,27 @@ def test_closing_does_not_wait_for_the_callers_own_lock(holder: raftlock.Client,
     assert time.monotonic() - began < 1
 
 
+@pytest.mark.performance
+@pytest.mark.parametrize("with_asyncio", [False, True])
+def test_closing_neither_awaits_nor_releases_the_lock_of_an_exited_acquirer(
+    client: raftlock.Client, holder: raftlock.Client, name: str, with_asyncio: bool
+) -> None:
+    async def main() -> float:
+        async with raftlock.AsyncClient(connect_timeout=WAIT_SECONDS, default_ttl=LONG_TTL) as locks:
+            await asyncio.create_task(locks.lock(name).acquire())
+            return time.monotonic()
+
+    if with_asyncio:
+        began = asyncio.run(main())
+    else:
+        with holder:
+            with ThreadPoolExecutor(1) as other:
+                other.submit(holder.lock(name).acquire).result()
+            began = time.monotonic()
+    assert time.monotonic() - began < 1
+    assert client.lock(name).locked()
+
+
 def test_an_unreleased_lock_expires_beside_a_job_with_the_same_ttl(client: raftlock.Client, holder: raftlock.Client, name: str) -> None:
     lock = holder.lock(f"{name}/plain", ttl=SHORT_TTL)
     lock.acquire()
