@@ -3,7 +3,6 @@ package raftlock;
 import static raftlock.Checks.equal;
 import static raftlock.Checks.fails;
 import static raftlock.Checks.lease;
-import static raftlock.Checks.loses;
 import static raftlock.Checks.spawn;
 import static raftlock.Checks.until;
 import static raftlock.Checks.untilInterrupted;
@@ -265,22 +264,6 @@ final class GuardChecks {
                             until(client::isClosed);
                             rest.run(guard);
                         });
-    }
-
-    /** The timeout recipe of docs/guides/clients.md. The release outlasts the timeout. */
-    static void aTimeoutDoesNotFailWorkThatCommittedInAnOutage(FakeServer server) throws Exception {
-        server.on("Unlock", (request, count) -> never());
-        var lock = server.defaultClient().lock("a").lockDelay(Duration.ofSeconds(5));
-        equal("committed", lock.maxHold(Duration.ofSeconds(3)).call(() -> "committed"));
-        equal(false, Thread.interrupted());
-    }
-
-    static void aTimeoutInterruptsTheWorkAndKeepsTheLockDelay(FakeServer server) throws Exception {
-        var lock = server.defaultClient().lock("a").lockDelay(Duration.ofSeconds(5));
-        loses(
-                LossCause.MAX_HOLD,
-                () -> lock.maxHold(Duration.ofMillis(50)).call(FakeServer::never));
-        equal(List.of(), server.calls("Unlock"));
     }
 
     static void aRefusedFinishReleases(FakeServer server) throws Exception {

@@ -3,22 +3,12 @@ package raftlock;
 import static raftlock.Checks.equal;
 import static raftlock.Checks.until;
 
-import static java.util.stream.Collectors.joining;
-
-import java.net.URL;
-import java.net.URLClassLoader;
-import java.nio.file.Files;
-import java.nio.file.Path;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CopyOnWriteArrayList;
-import java.util.function.LongConsumer;
-import java.util.regex.Pattern;
 
-import javax.tools.ToolProvider;
-
-/** Runs the README's periodic loop as written. The system property `readme` names the file. */
+/** Runs the README's periodic loop as written. */
 final class ReadmeChecks {
     private static final String LOCK = "scheduler";
 
@@ -31,7 +21,7 @@ final class ReadmeChecks {
     private ReadmeChecks() {}
 
     static void onlyTheLeaderStartsAPeriodicJob(FakeServer unused) throws Exception {
-        var loop = compileLoop().getMethod("run", RaftLock.class, LongConsumer.class);
+        var loop = ReadmeBlock.compile(ReadmeBlock.find(".lead(", "runNextJob"));
         var runs = new CopyOnWriteArrayList<Run>();
         var replicas = new ArrayList<RaftLock>();
         try (var server = RaftLockTestServer.start();
@@ -39,7 +29,7 @@ final class ReadmeChecks {
             while (replicas.size() < 3) {
                 var replica = RaftLock.create(server.endpoint());
                 replicas.add(replica);
-                Checks.spawn(() -> loop.invoke(null, replica, job(replica, runs)));
+                Checks.spawn(() -> loop.run(replica, job(replica, runs)));
             }
 
             // The first run outlasts its interval, and the same leader starts the second.
@@ -72,7 +62,7 @@ final class ReadmeChecks {
         }
     }
 
-    private static LongConsumer job(RaftLock replica, List<Run> runs) {
+    private static ReadmeBlock.Job job(RaftLock replica, List<Run> runs) {
         return token -> {
             var run = new Run(replica, token, new CompletableFuture<>());
             runs.add(run);
@@ -92,37 +82,5 @@ final class ReadmeChecks {
         } catch (InterruptedException error) {
             throw new AssertionError(error);
         }
-    }
-
-    /** Compiles the README's block into the method `run` of a new class. */
-    private static Class<?> compileLoop() throws Exception {
-        var readme = Files.readString(Path.of(System.getProperty("readme")));
-        var imports = readme.lines().filter(line -> line.startsWith("import ")).collect(joining());
-        var blocks =
-                Pattern.compile("(?s)```java\n(.*?)```")
-                        .matcher(readme)
-                        .results()
-                        .map(match -> match.group(1))
-                        .filter(code -> code.contains(".lead(") && code.contains("runNextJob"))
-                        .toList();
-        equal(1, blocks.size());
-
-        var source =
-                """
-                %s
-                public record Loop(RaftLock client, java.util.function.LongConsumer job) {
-                    public static void run(RaftLock client, java.util.function.LongConsumer job)
-                            throws Exception {
-                        new Loop(client, job).lead();
-                    }
-                    void runNextJob(long token) { job.accept(token); }
-                    void lead() throws Exception { %s }
-                }
-                """
-                        .formatted(imports, blocks.get(0));
-        var directory = Files.createTempDirectory("readme");
-        var file = Files.writeString(directory.resolve("Loop.java"), source);
-        equal(0, ToolProvider.getSystemJavaCompiler().run(null, null, null, file.toString()));
-        return new URLClassLoader(new URL[] {directory.toUri().toURL()}).loadClass("Loop");
     }
 }
