@@ -274,7 +274,8 @@ public final class LockRequest {
      * Like {@link #run}, for work that returns a value. If the value is a pending {@link Future} or
      * {@code CompletionStage}, waits for it with the lock held. After a loss, an interrupt or
      * {@link RaftLock#close()}, the wait ends and the lock is left to expire. A future that is not
-     * a {@code CompletionStage} is then canceled.
+     * a {@code CompletionStage} is then canceled. The lock is also left to expire if the future
+     * times out or is canceled, because its task may still be running.
      *
      * @param <T> the type of the value
      * @param work the task to run, which is interrupted if the lock is lost

@@ -22,7 +22,14 @@ final class ReturnedFuture {
         if (value instanceof CompletionStage<?> stage) {
             // A stage need not be a Future, and a minimal one rejects the methods of Future.
             var ended = new CompletableFuture<Void>();
-            stage.whenComplete((result, error) -> ended.complete(null));
+            stage.whenComplete(
+                    (result, error) -> {
+                        if (error == null) {
+                            ended.complete(null);
+                        } else {
+                            ended.completeExceptionally(error);
+                        }
+                    });
             awaitEnd(ended, guard);
         } else if (value instanceof Future<?> future) {
             rejectIfScheduled(future);
@@ -59,6 +66,31 @@ final class ReturnedFuture {
             future.cancel(true);
             guard.letExpire(stopped);
             throw stopped;
+        }
+        if (mayStillRun(future)) {
+            guard.letExpire(null);
+        }
+    }
+
+    /** A timeout or a cancellation completes a future without ending its task. */
+    private static boolean mayStillRun(Future<?> done) {
+        // In an interrupted thread, some futures throw from `get` even though they are done.
+        boolean wasInterrupted = Thread.interrupted();
+        try {
+            done.get();
+            return false;
+        } catch (ExecutionException failed) {
+            return failed.getCause() instanceof TimeoutException
+                    || failed.getCause() instanceof CancellationException;
+        } catch (CancellationException canceled) {
+            return true;
+        } catch (InterruptedException interrupted) {
+            wasInterrupted = true;
+            return true;
+        } finally {
+            if (wasInterrupted) {
+                Thread.currentThread().interrupt();
+            }
         }
     }
 

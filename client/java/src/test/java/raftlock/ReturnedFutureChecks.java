@@ -14,6 +14,7 @@ import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Executors;
+import java.util.concurrent.Future;
 import java.util.concurrent.FutureTask;
 import java.util.concurrent.TimeUnit;
 
@@ -70,6 +71,34 @@ final class ReturnedFutureChecks {
             equal(false, Thread.interrupted());
         }
         equal(List.of(), server.calls("Unlock"));
+    }
+
+    static void aFutureThatTimedOutOrWasCanceledLeavesTheLockToExpire(FakeServer server)
+            throws Exception {
+        var request = server.client().lock("a").lockDelay(Duration.ofSeconds(5));
+        var caller = Thread.currentThread();
+        var stage = new CompletableFuture<Void>();
+        throwsA(
+                ExecutionException.class,
+                request.call(() -> stage.orTimeout(50, TimeUnit.MILLISECONDS))::get);
+        request.call(() -> stage.thenRun(() -> {}));
+        equal(List.of(), server.calls("Unlock"));
+
+        for (Future<?> future :
+                List.<Future<?>>of(new FutureTask<>(() -> null), new CompletableFuture<>())) {
+            request.call(
+                    () -> {
+                        spawn(() -> whenWaiting(caller, () -> future.cancel(true)));
+                        return future;
+                    });
+        }
+        var canceled = new CompletableFuture<Void>();
+        canceled.cancel(true);
+        request.call(() -> canceled.thenRun(() -> {}));
+        equal(List.of(), server.calls("Unlock"));
+
+        request.call(() -> CompletableFuture.failedFuture(new IllegalStateException()));
+        equal(false, server.calls("Unlock").isEmpty());
     }
 
     static void callRejectsAScheduledFuture(FakeServer unused) throws Exception {
