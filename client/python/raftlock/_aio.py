@@ -17,7 +17,6 @@ from ._base import ClientBase, GuardBase, LockBase, age_of_run, ends_block, rest
 from ._child_task import current_task, is_cancellation_pending, run_in_child_task
 from ._client import end_block
 from ._deferred import check_started, is_asyncio_future, is_thread_future, raise_if_failed
-from ._nesting import Block
 from ._types import AlreadyDone, LockInfo, LockLost, LockSummary, NotAcquired, RaftLockError, Revocation, as_loss, may_run_again
 from ._warnings import lost_term, skipped_run, uncanceled_block, warn
 
@@ -452,13 +451,8 @@ class AsyncLock(LockBase["AsyncGuard"]):
                     raise
                 await _warn(lost_term(self, loss))
 
-    async def _run_work(self, guard: AsyncGuard, work: Callable[[AsyncGuard], object]) -> Any:
-        """Continues the guard's block in the current task."""
-        self._client._blocks.add(guard, Block(self, current_task(), sys._getframe()))
-        return await _wait_for_work(guard, work(guard))
-
     async def _run_term(self, guard: AsyncGuard, work: Callable[[AsyncGuard], Awaitable[T]]) -> T:
-        output: T = await self._run_work(guard, work)
+        output: T = await _wait_for_work(guard, work(guard))
         guard._complete_term()
         await guard._end_quietly()
         return output
@@ -469,7 +463,7 @@ class AsyncLock(LockBase["AsyncGuard"]):
         assert loss is not None, "the guard belongs to a block"
 
         async def run() -> None:
-            raise_if_failed(await self._run_work(guard, work))
+            raise_if_failed(await _wait_for_work(guard, work(guard)))
 
             # After a loss or a close, `_finish_job` fails by itself.
             cancellations = loss.other_cancellations()

@@ -8,7 +8,10 @@ its task, and never resets it.
 from __future__ import annotations
 
 import asyncio
+import sys
 from typing import TYPE_CHECKING, TypeVar
+
+from ._nesting import inherit_stacks, stacks_of
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -23,11 +26,13 @@ def current_task() -> asyncio.Task[object]:
 
 
 async def run_in_child_task(work: Callable[[], Awaitable[T]]) -> T:
-    """Canceling the caller cancels the child, and waits for it."""
+    """Canceling the caller cancels the child, and waits for it. The child is inside the caller's blocks."""
+    stacks = stacks_of(current_task(), sys._getframe())
     failure: BaseException | None = None
 
     async def run() -> T:
         nonlocal failure
+        inherit_stacks(current_task(), stacks)
         try:
             return await work()
         except (Exception, KeyboardInterrupt, SystemExit) as error:  # noqa: BLE001

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import weakref
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -19,6 +20,28 @@ class Block(NamedTuple):
     frame: FrameType
 
 
+#: For each child task, the tasks that wait for it, each with the frames on its stack. As IDs, which keep neither alive.
+_ancestors: weakref.WeakKeyDictionary[object, dict[int, set[int]]] = weakref.WeakKeyDictionary()
+
+
+def stacks_of(caller: object, frame: FrameType | None) -> dict[int, set[int]]:
+    """The frames that cannot end before the caller's `frame` returns, by thread or task."""
+    stack = set()
+    while frame is not None:
+        stack.add(id(frame))
+        frame = frame.f_back
+    return {**_ancestors_of(caller), id(caller): stack}
+
+
+def inherit_stacks(child: object, stacks: dict[int, set[int]]) -> None:
+    """Puts a task inside the blocks of the parent that waits for it."""
+    _ancestors[child] = stacks
+
+
+def _ancestors_of(caller: object) -> dict[int, set[int]]:
+    return _ancestors.get(caller, {}) if caller is not None else {}
+
+
 class BlockIndex:
     """The guards of one client's open blocks, by lock name and caller. It keeps no guard, thread or task alive."""
 
@@ -26,7 +49,6 @@ class BlockIndex:
         self._guards: weakref.WeakValueDictionary[tuple[str, int], Any] = weakref.WeakValueDictionary()
 
     def add(self, guard: Any, block: Block) -> None:
-        self.remove(guard)
         guard._block = block
         for name in block.lock._names:
             key = (name, id(block.caller))
@@ -47,14 +69,8 @@ class BlockIndex:
 
     def enclosing(self, names: Sequence[str], caller: object, frame: FrameType) -> Iterator[tuple[Any, Block]]:
         """The blocks of these locks that cannot end before `frame` returns, each with its guard."""
-        for name in names:
-            guard = self._guards.get((name, id(caller)))
+        for name, caller_id in itertools.product(names, [id(caller), *_ancestors_of(caller)]):
+            guard = self._guards.get((name, caller_id))
             block = guard._block if guard is not None else None
-            if block is not None and _is_on_stack(block.frame, frame):
+            if block is not None and id(block.frame) in stacks_of(caller, frame)[caller_id]:
                 yield guard, block
-
-
-def _is_on_stack(wanted: FrameType, top: FrameType | None) -> bool:
-    while top is not None and top is not wanted:
-        top = top.f_back
-    return top is wanted

@@ -59,6 +59,30 @@ def test_a_coroutine_cannot_acquire_its_callers_lock(client: raftlock.Client, na
         asyncio.run(main())
 
 
+@pytest.mark.parametrize("is_same_object", [False, True])
+@pytest.mark.parametrize("kind", ["once", "every", "lead", "job in a leader"])
+def test_work_cannot_acquire_the_lock_of_a_block_around_it(client: raftlock.Client, name: str, kind: str, is_same_object: bool) -> None:
+    async def work(_: object) -> None:
+        async with lock if is_same_object else locks.lock(name):
+            pass
+
+    async def main() -> None:
+        async with asyncio.timeout(WAIT_SECONDS), lock:
+            if kind == "once":
+                await locks.once(f"{name}/job", work, keep=60)
+            elif kind == "every":
+                await locks.every(f"{name}/job", work, period=60)
+            elif kind == "lead":
+                await locks.lock(f"{name}/leader").lead(work)
+            else:
+                await locks.lock(f"{name}/leader").lead(lambda _: locks.once(f"{name}/job", work, keep=60))
+
+    locks = raftlock.AsyncClient(connect_timeout=WAIT_SECONDS)
+    lock = locks.lock(name)
+    with pytest.raises(RuntimeError, match="not reentrant"):
+        asyncio.run(main())
+
+
 def test_a_call_with_a_wait_timeout_is_not_rejected(client: raftlock.Client, name: str) -> None:
     with client.lock(name):
         assert client.lock(name, wait=0.01).acquire() is None
