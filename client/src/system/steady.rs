@@ -22,6 +22,7 @@ use std::time::{Duration, SystemTime};
 const SPAN: Duration = Duration::from_millis(100);
 
 /// The wall clock time since `time`, or zero if it is in the future. Never used for a lease.
+#[allow(clippy::disallowed_methods, reason = "this is the clock file")]
 pub(crate) fn age_of(time: SystemTime) -> Duration {
     SystemTime::now().duration_since(time).unwrap_or_default()
 }
