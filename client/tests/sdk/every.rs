@@ -149,6 +149,7 @@ async fn a_hosts_own_late_run_does_not_cancel_its_next_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[allow(clippy::disallowed_methods, reason = "a scheduled time is a wall clock time")]
 async fn a_run_counts_from_its_scheduled_time() {
     let cluster = Cluster::start(1).await;
     let client = cluster.connect().await;

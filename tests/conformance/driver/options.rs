@@ -17,6 +17,7 @@ pub fn millis(text: &str) -> anyhow::Result<Duration> {
     Ok(Duration::from_millis(text.parse()?))
 }
 
+#[allow(clippy::disallowed_methods, reason = "a scheduled time is a wall clock time")]
 pub fn request(client: &Client, names: &str, options: &[&str]) -> anyhow::Result<Request> {
     let mut lock = client.lock_all(names.split(','));
     let (mut keep, mut period, mut gap) = (Duration::ZERO, Duration::ZERO, None);
