@@ -38,6 +38,11 @@ def inherit_stacks(child: object, stacks: dict[int, set[int]]) -> None:
     _ancestors[child] = stacks
 
 
+def waits_for(holder: object, caller: object) -> bool:
+    """Whether `holder` is the caller, or a task that waits for it."""
+    return holder is caller or id(holder) in _ancestors_of(caller)
+
+
 def _ancestors_of(caller: object) -> dict[int, set[int]]:
     return _ancestors.get(caller, {}) if caller is not None else {}
 

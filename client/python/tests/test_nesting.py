@@ -150,3 +150,19 @@ def test_a_task_may_wait_for_its_parents_lock(client: raftlock.Client, name: str
     locks = raftlock.AsyncClient(connect_timeout=WAIT_SECONDS)
     lock = locks.lock(name)
     asyncio.run(main())
+
+
+def test_a_job_cannot_wait_for_a_lock_object_that_its_caller_has_acquired(client: raftlock.Client, name: str) -> None:
+    async def job(_: raftlock.AsyncGuard) -> None:
+        await lock.acquire()
+
+    async def main() -> None:
+        await lock.acquire()
+        with pytest.raises(RuntimeError, match="not reentrant"):
+            async with asyncio.timeout(WAIT_SECONDS):
+                await locks.once(f"{name}:job", job, keep=1)
+        await lock.release()
+
+    locks = raftlock.AsyncClient(connect_timeout=WAIT_SECONDS)
+    lock = locks.lock(name)
+    asyncio.run(main())
