@@ -9,6 +9,9 @@ const { performance } = require("./builtins.js").perfHooks;
  */
 const READ_INTERVAL = 100;
 
+/** The boot clock advances in steps of 10 ms, so a difference below two steps may be rounding. */
+const SUSPEND_MIN = 20;
+
 /**
  * The first reading of both clocks. It is not taken when this module loads, because a startup
  * snapshot loads modules on another machine.
@@ -31,7 +34,7 @@ function now() {
     // suspend.
     first ??= { steady, boot: bootClock() };
     const ahead = bootClock() - first.boot - (performance.now() - first.steady);
-    if (ahead > slept) slept = ahead;
+    if (ahead > slept + SUSPEND_MIN) slept = ahead;
   }
   return steady + slept;
 }
