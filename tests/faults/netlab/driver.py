@@ -75,6 +75,11 @@ class Driver:
             raise Stuck(f"{self.name} reported `{event.kind} {event.detail}` for {task}, expected `{kind}`")
         return event
 
+    def drain(self, task: str) -> list[Event]:
+        """The unread lines about the task. Does not wait for more."""
+        events = self._events[task]
+        return [events.get_nowait() for _ in range(events.qsize())]
+
     async def acquires(self, task: str, options: str) -> bool:
         """Acquires a free lock, and releases it in the background."""
         self.send(task, f"lock {self.name}/{task} {options}".strip())

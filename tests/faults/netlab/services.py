@@ -66,16 +66,18 @@ class Balancer:
 
 
 class HAProxy(Balancer):
-    def __init__(self, network: Network) -> None:
+    MODE = "tcp"
+
+    def __init__(self, network: Network, server_options: str = "") -> None:
         super().__init__(network)
         self.socket = network.scratch / "lb.sock"
-        self.server_options = ""
+        self.server_options = server_options
 
     async def route_to(self, servers: Sequence[Host]) -> None:
         backends = "".join(f"    server {host.name} {host.ip}:{CLIENT_PORT} {self.server_options}\n" for host in servers)
         self.config.write_text(
             f"global\n    nbthread 1\n    maxconn 1000\n    log stderr format iso local0\n    stats socket {self.socket} level admin\n"
-            f"listen raftlock\n    bind {self.host.ip}:{CLIENT_PORT}\n    mode tcp\n    log global\n    option tcplog\n"
+            f"listen raftlock\n    bind {self.host.ip}:{CLIENT_PORT}\n    mode {self.MODE}\n    log global\n    option tcplog\n"
             "    timeout connect 2s\n    timeout client 1h\n    timeout server 1h\n"
             f"    balance roundrobin\n    option httpchk GET /readyz\n{backends}"
         )
@@ -88,6 +90,12 @@ class HAProxy(Balancer):
 
     def _health_check(self) -> str:
         return advised(r"default-server (check .*)")
+
+
+class HttpHAProxy(HAProxy):
+    """Terminates HTTP/2 and HTTP/1.1, and distributes requests instead of connections."""
+
+    MODE = "http"
 
 
 class Service(HAProxy):
@@ -136,7 +144,10 @@ class Nginx(Balancer):
 class GrpcNginx(Balancer):
     """Terminates HTTP/2, and sends GOAWAY after `keepalive_requests` requests and at each reload."""
 
-    def __init__(self, network: Network, settings: str) -> None:
+    LISTEN_OPTIONS = "http2"
+    LOCATION = "grpc_pass grpc://raftlock;"
+
+    def __init__(self, network: Network, settings: str = "") -> None:
         super().__init__(network)
         self.settings = settings
         self.access_log = network.scratch / "access.log"
@@ -145,11 +156,12 @@ class GrpcNginx(Balancer):
         scratch = self.network.scratch
         backends = " ".join(f"server {host.ip}:{CLIENT_PORT};" for host in servers)
         self.config.write_text(
-            f"daemon off;\npid {scratch}/nginx.pid;\nerror_log stderr info;\nevents {{}}\n"
+            # Each open request has its own connection to a server, and the default allows only 512 connections in all.
+            f"daemon off;\npid {scratch}/nginx.pid;\nerror_log stderr info;\nevents {{ worker_connections 1000; }}\n"
             f"http {{\n    log_format reads '$connection $uri';\n    access_log {self.access_log} reads;\n"
             f"    upstream raftlock {{ {backends} }}\n"
-            f"    server {{\n        listen {self.host.ip}:{CLIENT_PORT} http2;\n        {self.settings}\n"
-            "        location / { grpc_pass grpc://raftlock; }\n    }\n}\n"
+            f"    server {{\n        listen {self.host.ip}:{CLIENT_PORT} {self.LISTEN_OPTIONS};\n        {self.settings}\n"
+            f"        location / {{ {self.LOCATION} }}\n    }}\n}}\n"
         )
         if self.process:
             self.process.send_signal(signal.SIGHUP)
@@ -160,3 +172,10 @@ class GrpcNginx(Balancer):
     def reading_connections(self) -> int:
         """How many connections have carried a `GetLock`."""
         return len({line for line in self.access_log.read_text().splitlines() if line.endswith("/GetLock")})
+
+
+class HttpNginx(GrpcNginx):
+    """Speaks HTTP/1.1 on both sides. Without TLS, servers accept an IP address as `Host`, but not the name of the upstream."""
+
+    LISTEN_OPTIONS = ""
+    LOCATION = "proxy_pass http://raftlock; proxy_http_version 1.1; proxy_set_header Host $http_host;"
