@@ -371,7 +371,8 @@ export interface LockClient {
   /**
    * Yields the current state of a lock, then the new state after each change. A slow consumer skips
    * to the latest state. Finishes when the client is closed, and throws the signal's reason if
-   * `signal` aborts.
+   * `signal` aborts. Throws `LimitReached` if the client's other watches fill all its connections:
+   * use `watchAll` to watch many locks.
    */
   watch(name: string, options?: { signal?: AbortSignal }): AsyncGenerator<LockInfo, void, void>;
 
@@ -475,7 +476,7 @@ export class Unavailable extends RaftLockError {}
 export class InvalidArgument extends RaftLockError {}
 /** Authentication failed, or the principal lacks a required permission. */
 export class PermissionDenied extends RaftLockError {}
-/** A cluster limit or a quota has been reached. */
+/** A cluster limit, a quota or the client's limit on connections has been reached. */
 export class LimitReached extends RaftLockError {}
 /** The client has been closed. */
 export class ClientClosed extends RaftLockError {}

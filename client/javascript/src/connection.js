@@ -22,10 +22,20 @@ const IDLE_TICKS_MAX = 60;
  * requests with metadata.
  */
 const MEMORY_MAX = 64;
+/** Half the number of concurrent streams that a server allows on one connection. */
+const STREAMS_MAX = 2048;
+/**
+ * The share of the peer's stream limit that calls may use. The rest is for health probes and for
+ * Batch calls that are not sent yet: a request beyond the limit queues, which looks like a silent
+ * server.
+ */
+const STREAMS_SHARE = 0.9;
 
 class Connection {
   /** How many requests are open. */
   streams = 0;
+  /** The peer's SETTINGS_MAX_CONCURRENT_STREAMS. A proxy allows far fewer than a server. */
+  peerStreamsMax = Infinity;
   /** How many Lock operations are queued for a Batch call, or in one. */
   batchedLocks = 0;
   /** After the server has rejected Batch, only unary calls are sent until this time. */
@@ -63,7 +73,10 @@ class Connection {
       settings: { enablePush: false },
     })
       .on("connect", () => (this.#hasConnected = true))
-      .on("remoteSettings", this.#heard)
+      .on("remoteSettings", ({ maxConcurrentStreams = Infinity }) => {
+        this.peerStreamsMax = maxConcurrentStreams;
+        this.#heard();
+      })
       .on("error", (error) => this.#fail(error.reason ?? error.message))
       .on("close", () => this.#fail("connection closed by the server"));
     // Each call has a timer, which keeps the process alive. A connection alone does not.
@@ -72,6 +85,15 @@ class Connection {
 
   get isOpen() {
     return !this.end && !this.#session.closed && !this.#session.destroyed;
+  }
+
+  /**
+   * Whether another call fits. Batched Lock operations count too, because each needs a stream if
+   * the server turns out not to know Batch.
+   */
+  get hasRoom() {
+    const share = Math.max(1, Math.floor(this.peerStreamsMax * STREAMS_SHARE));
+    return this.streams < Math.min(share, STREAMS_MAX) && this.batchedLocks < STREAMS_MAX;
   }
 
   /** Whether the TCP connect is pending. The TLS and HTTP/2 handshakes follow it. */

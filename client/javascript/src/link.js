@@ -6,8 +6,6 @@
 "use strict";
 const { now } = require("./clock.js");
 
-/** Half the number of concurrent streams that a server allows on one connection. */
-const STREAMS_MAX = 2048;
 /**
  * Many waits and watches need several connections, but servers limit the number of connections per
  * client address.
@@ -45,21 +43,26 @@ class Link {
   /** When a connection last failed without a response. */
   #failed = -Infinity;
   #dial;
+  #hasRoom;
 
-  /** @param {(onChange: (connection: Connection) => void) => Connection} dial */
-  constructor(dial) {
+  /**
+   * @param {(onChange: (connection: Connection) => void) => Connection} dial
+   * @param {(connection: Connection) => boolean} hasRoom
+   */
+  constructor(dial, hasRoom = (connection) => connection.hasRoom) {
     this.#dial = dial;
+    this.#hasRoom = hasRoom;
   }
 
   /** The previous connection, as a fallback while all dials hang. */
   get spare() {
-    return this.#spare?.isOpen ? this.#spare : undefined;
+    return this.#spare?.isOpen && this.#hasRoom(this.#spare) ? this.#spare : undefined;
   }
 
   /** A connection that has served a call and has spare capacity. Does not dial. */
   get proven() {
     return this.#pool.find(
-      (connection) => connection.isOpen && connection.hasServed && hasRoom(connection),
+      (connection) => connection.isOpen && connection.hasServed && this.#hasRoom(connection),
     );
   }
 
@@ -73,8 +76,23 @@ class Link {
     return this.#dials.some((connection) => connection.isConnecting);
   }
 
+  /** Whether a connection is established, even if it is full. */
+  get isConnected() {
+    return this.#pool.some((connection) => connection.isOpen);
+  }
+
   get isFull() {
-    return this.#pool.length >= CONNECTIONS_MAX && !this.#pool.some(hasRoom);
+    return this.#pool.length >= CONNECTIONS_MAX && !this.#pool.some(this.#hasRoom);
+  }
+
+  /**
+   * Describes the limit that a full link has reached, for error messages.
+   * @param {string} calls What the link carries, in the plural.
+   */
+  describeLimit(calls) {
+    const open = this.#pool.reduce((sum, it) => sum + Math.max(it.streams, it.batchedLocks), 0);
+    const allowed = Math.min(...this.#pool.map((connection) => connection.peerStreamsMax));
+    return `${open} ${calls} fill the limit of ${CONNECTIONS_MAX} connections, and the server or proxy allows ${allowed} streams on each`;
   }
 
   /**
@@ -88,7 +106,7 @@ class Link {
       else this.#fail(connection);
     }
 
-    const found = this.#pool.find(hasRoom);
+    const found = this.#pool.find(this.#hasRoom);
     if (found?.hasServed) this.#replaceSpare(undefined);
     if (found || this.isFull) return found;
 
@@ -149,7 +167,7 @@ class Link {
   #fail(connection) {
     this.#remove(connection);
     this.#failed = now();
-    if (this.spare) this.#join(this.spare);
+    if (this.#spare?.isOpen) this.#join(this.#spare);
     this.#spare = undefined;
   }
 
@@ -170,15 +188,6 @@ class Link {
     this.#spare?.retire();
     this.#spare = connection;
   }
-}
-
-/**
- * Batched Lock operations count too, because each needs a stream if the server turns out not to
- * know Batch.
- * @param {Connection} connection
- */
-function hasRoom({ streams, batchedLocks }) {
-  return streams < STREAMS_MAX && batchedLocks < STREAMS_MAX;
 }
 
 module.exports = { Link };

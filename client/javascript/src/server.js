@@ -65,10 +65,15 @@ class Server {
   waitMax = 600_000;
   #credentials;
   #address;
-  /** Renew and Unlock have their own connection, so that waits cannot hold them up. */
+  /**
+   * Renew and Unlock have their own connection, so that waits cannot hold them up. These calls are
+   * short and limited in number, so they queue for a stream rather than fail. Watches keep their
+   * streams indefinitely, so they have their own connections too.
+   */
   #links = {
-    leases: new Link((onChange) => this.#dial(onChange)),
-    others: new Link((onChange) => this.#dial(onChange)),
+    leases: this.#newLink(() => true),
+    watches: this.#newLink(),
+    others: this.#newLink(),
   };
   /** @type {WeakMap<Connection, Gate>} */
   #leaseCalls = new WeakMap();
@@ -106,6 +111,7 @@ class Server {
 
   /** @param {string} method */
   linkFor(method) {
+    if (method === "Watch") return this.#links.watches;
     return isLeaseCall(method) ? this.#links.leases : this.#links.others;
   }
 
@@ -215,20 +221,32 @@ class Server {
     };
   }
 
-  /** @param {(connection: Connection) => void} onChange */
-  #dial(onChange) {
+  /** @param {(connection: Connection) => boolean} [hasRoom] */
+  #newLink(hasRoom) {
+    /** @type {Link} */
+    const link = new Link((onChange) => this.#dial(link, onChange), hasRoom);
+    return link;
+  }
+
+  /**
+   * @param {Link} link
+   * @param {(connection: Connection) => void} onChange
+   */
+  #dial(link, onChange) {
     const socket = this.#credentials.dial(this.endpoint, this.#address);
     const connection = new Connection(
       `${this.#credentials.scheme}://${this.authority}`,
       socket,
       ({ end, isGreeted, isRetired }) => {
+        // If only an additional connection fails, the server may just limit their number.
+        const isAdditional = link.isConnected;
         onChange(connection);
         if (end && (isGreeted || isRetired)) return;
         if (end) {
           this.trouble = end.why;
           this.reportedId = undefined;
         }
-        this.#owner.onDial(this, Boolean(end));
+        this.#owner.onDial(this, Boolean(end) && !isAdditional);
       },
     );
     this.#leaseCalls.set(connection, new Gate(LEASE_CALLS_MAX));

@@ -42,8 +42,9 @@ export const TOGETHER = { concurrency: true, timeout: LONG };
  * @param {Record<string, (request: Json, count: number) => any>} script A handler per method. Returning `undefined` means success, and an
  *   array is the lines of a Watch. A GetLock with a fencing token counts as the method `probe`. The operations of a Batch go to the
  *   handlers of their own methods, unless the `Batch` handler returns an HTTP error `{ status, body }` or `RAW`.
+ * @param {import("node:http2").Settings} settings
  */
-export async function fake(test, script = {}, cluster = "ours") {
+export async function fake(test, script = {}, cluster = "ours", settings = {}) {
   const events = new EventEmitter();
   const state = {
     cluster,
@@ -122,7 +123,7 @@ export async function fake(test, script = {}, cluster = "ours") {
     return stream;
   }
 
-  const server = createServer().on("stream", (stream, headers) => {
+  const server = createServer({ settings }).on("stream", (stream, headers) => {
     let body = "";
     stream
       .setEncoding("utf8")
@@ -160,7 +161,10 @@ export async function fake(test, script = {}, cluster = "ours") {
   });
   server.on("connection", () => state.connections++);
   state.endpoint = await listen(server);
-  return Object.assign(state, { client: clientOf(test, state) });
+  return Object.assign(state, {
+    client: clientOf(test, state),
+    stopListening: () => server.close(),
+  });
 }
 
 /** @param {Json} error An error in the format of a unary response. */
