@@ -47,6 +47,10 @@ type connection struct {
 	// hasResponded means that a server of the client's cluster has responded, even if with an
 	// error.
 	hasResponded atomic.Bool
+	// isDialing is set while net/http waits for another socket, and lastDialEnd is when it last
+	// stopped waiting, on the awake() clock.
+	isDialing   atomic.Bool
+	lastDialEnd atomic.Int64
 	health
 
 	mu sync.Mutex
@@ -80,14 +84,16 @@ func (c *cluster) newConnection(s *server, l *link) *connection {
 	conn.batchers = c.newBatchers(conn)
 	conn.pending = map[*request]struct{}{}
 	conn.trusted, conn.distrust = context.WithCancel(context.Background())
-	var dialing sync.Mutex
 	socket := func(context.Context, string, string) (net.Conn, error) {
 		if first := conn.claimUnused(); first != nil {
 			return first, nil
-		} else if !dialing.TryLock() {
+		} else if conn.isDialing.Swap(true) {
 			return nil, errors.New("still connecting")
 		}
-		defer dialing.Unlock()
+		defer func() {
+			conn.lastDialEnd.Store(int64(awake()))
+			conn.isDialing.Store(false)
+		}()
 		return c.dial(conn)
 	}
 	var protocols http.Protocols
@@ -140,6 +146,12 @@ func (c *connection) claimUnused() (first net.Conn) {
 	first = c.unused
 	c.unused = nil
 	return first
+}
+
+// hasDialedSince reports whether requests have had to wait for another socket since a time on the
+// awake() clock.
+func (c *connection) hasDialedSince(since time.Duration) bool {
+	return c.isDialing.Load() || c.lastDialEnd.Load() > int64(since)
 }
 
 func (c *connection) isRetired() bool { return c.retiredAt() != 0 }
@@ -197,6 +209,15 @@ func (c *connection) roundTrip(ctx context.Context, request *http.Request) (*htt
 	}
 	next := sync.OnceFunc(func() { <-c.gate })
 	defer next()
+
+	// The dial of a canceled request continues. Wait for its socket, because a second dial would
+	// fail, and cause a failover.
+	for c.isDialing.Load() {
+		if !sleep(ctx, pauseMin) {
+			return nil, unsentError{errSilent}
+		}
+	}
+
 	var connected atomic.Bool
 	trace := &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) {
 		connected.Store(true)

@@ -29,6 +29,8 @@ const (
 	long = 30 * time.Second
 	// off is a timeout that no test reaches.
 	off = time.Hour
+	// fakeStreamsMax is a fake's limit on concurrent streams per socket.
+	fakeStreamsMax = 250
 )
 
 func TestMain(m *testing.M) {
@@ -99,6 +101,7 @@ func serveOn(t *testing.T, listener net.Listener, answers script, config *tls.Co
 		io.WriteString(w, respond(method, c))
 	})
 	f.Server = &httptest.Server{Listener: listener, Config: &http.Server{Handler: handler, ErrorLog: log.New(io.Discard, "", 0)}}
+	f.Config.HTTP2 = &http.HTTP2Config{MaxConcurrentStreams: fakeStreamsMax}
 	f.Config.ConnState = func(_ net.Conn, state http.ConnState) {
 		switch state {
 		case http.StateNew:

@@ -170,6 +170,10 @@ func (c *cluster) probe(conn *connection, name string) error {
 		outcome <- err
 	}()
 	err := awaitInSteps(outcome, c.probeTimeout())
+	if err == errSilent && conn.hasDialedSince(sent) {
+		// No socket had a free stream, so the handshakes have used up the timeout.
+		err = awaitInSteps(outcome, c.probeTimeout())
+	}
 	conn.guard.Lock()
 	defer conn.guard.Unlock()
 	switch {
