@@ -20,7 +20,7 @@ final class Server {
      * Each waiting call needs a connection. Servers limit the connections per client address, and
      * renewals need some of them.
      */
-    private static final int WAITS_MAX = 1_024;
+    static final int WAITS_MAX = 1_024;
 
     final Endpoint endpoint;
 

@@ -73,6 +73,20 @@ final class QueryChecks {
         fails(Kind.DENIED, "because", server.client().watchAll("")::next);
     }
 
+    static void aSurplusWatchFails(FakeServer server) throws Exception {
+        server.on("Watch", (request, count) -> "{'locks':[{}]}\n" + FakeServer.STAY_OPEN);
+        try (var client = server.client()) {
+            for (int count = 0; count < 1_024; count++) {
+                client.watch("a").next();
+            }
+
+            // A queued attempt is checked at this interval.
+            client.cluster.silenceMin = 3_000;
+            fails(Kind.LIMIT, "1024 per server; use watchAll", client.watch("a")::next);
+            equal(List.of(), client.get("a").holders());
+        }
+    }
+
     private static String held(String name) {
         return "{'resourceId':'" + name + "','holderCount':1,'holders':[{'fencingToken':'7'}]}";
     }
