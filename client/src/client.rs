@@ -30,7 +30,7 @@ use crate::watch::Watch;
 /// The number of locks that [`Client::list`] fetches per request.
 const PAGE_SIZE: u32 = 1_000;
 
-/// A client for a RaftLock cluster. Cloning is cheap, and all clones share one connection.
+/// A client for a RaftLock cluster. Cloning is cheap, and all clones share their connections.
 ///
 /// Once the last clone and the last guard are dropped, the client releases its locks and closes its
 /// sessions in the background. When `main` returns or `std::process::exit` is called, the process
@@ -104,7 +104,9 @@ impl Client {
         self.handle.send(KeeperCommand::Skipped { name, last_run });
     }
 
-    pub(crate) async fn wait_for_server(&self) -> Result<(), Error> {
+    /// Opens a session stream, unless one is open. For tests; not part of the stable API.
+    #[doc(hidden)]
+    pub async fn wait_for_server(&self) -> Result<(), Error> {
         let request = self.handle.next_request();
         self.handle.ask(|reply| KeeperCommand::Connect { request, reply }).await
     }
@@ -325,7 +327,7 @@ impl Client {
 
         let by = self.handle.shared.owner.clone();
         let reason = reason.to_owned();
-        match self.read(Query::Revoke { name, token, by, reason }).await? {
+        match self.handle.read(Query::Revoke { name, token, by, reason }).await? {
             QueryResponse::Revoked(ends_in) => Ok(ends_in),
             _ => unreachable!("a revoke query returns a duration"),
         }
@@ -382,7 +384,7 @@ impl Client {
         token: Option<FencingToken>,
     ) -> Result<LockInfo, Error> {
         limits::names(std::slice::from_ref(&name))?;
-        match self.read(Query::Lock { name, token }).await? {
+        match self.handle.read(Query::Lock { name, token }).await? {
             QueryResponse::Lock(info) => Ok(info),
             _ => unreachable!("a lock query returns a lock"),
         }
@@ -483,15 +485,10 @@ impl Client {
         size: u32,
     ) -> Result<LockPage, Error> {
         let from = from.unwrap_or_default().to_owned();
-        match self.read(Query::Page { prefix: prefix.into(), size, from }).await? {
+        match self.handle.read(Query::Page { prefix: prefix.into(), size, from }).await? {
             QueryResponse::Page(page) => Ok(page),
             _ => unreachable!("a page query returns a page"),
         }
-    }
-
-    async fn read(&self, query: Query) -> Result<QueryResponse, Error> {
-        let request = self.handle.next_request();
-        self.handle.ask(|reply| KeeperCommand::Read { request, query, reply }).await
     }
 
     /// Closes this client and all its clones. Every guard reports its lock as lost, and subsequent

@@ -487,21 +487,23 @@ pub fn innermost_text(mut error: &(dyn StdError + 'static)) -> String {
     error.to_string()
 }
 
-/// A failed unary call, classified by whether to retry it or to return an error to the caller.
+/// A failed read or watch, classified by whether to retry it or to return an error to the caller.
 #[derive(Clone, Debug)]
 pub(crate) enum CallFailure {
+    /// Retry, preferably on a new connection.
     Again(ServerFailure),
-    // Retry on the same server. The server is healthy, and only aborted a watch that had missed
-    // some changes.
+    /// Retry on the same connection. The cluster is busy, or a watch has missed some changes.
     AgainHere,
-    // Retry on another server. This server ended an open watch, because it is stuck behind
-    // the leader.
-    AgainElsewhere(ServerFailure),
+    /// The principal has used up its quota of watches.
+    QuotaReached(ServerFailure),
+    /// The server has too many watches, but another server may have room.
+    ServerFull(ServerFailure),
     Final(Error),
 }
 
 impl CallFailure {
     pub(crate) fn from_status(status: tonic::Status) -> CallFailure {
+        use raftlock_proto::reason::{LIMIT_REACHED, QUEUE_BUSY, TOO_MANY_WATCHES};
         use tonic::Code;
 
         let reason = status.get_details_error_info().map(|info| info.reason);
@@ -512,7 +514,7 @@ impl CallFailure {
             Code::ResourceExhausted | Code::OutOfRange => {
                 CallFailure::Final(Error::LimitReached(status.message().to_owned()))
             }
-            Code::PermissionDenied | Code::Unauthenticated => {
+            Code::PermissionDenied => {
                 CallFailure::Final(Error::PermissionDenied(status.message().to_owned()))
             }
             Code::Unimplemented | Code::FailedPrecondition => CallFailure::Final(Error::Refused {
@@ -520,18 +522,18 @@ impl CallFailure {
                 message: status.message().to_owned(),
             }),
             Code::Aborted => CallFailure::AgainHere,
-            // A read has no side effects, so it is safe to retry after any other error.
-            _ => CallFailure::Again(ServerFailure::from_status(status)),
-        }
-    }
-
-    /// Classifies the status that ends a watch after it has opened.
-    pub(crate) fn from_open_watch(status: tonic::Status) -> CallFailure {
-        match CallFailure::from_status(status) {
-            CallFailure::Again(failure) if failure.is_server_behind() => {
-                CallFailure::AgainElsewhere(failure)
-            }
-            other => other,
+            // A read has no side effects, so it is safe to retry after any other error. That includes
+            // `Unauthenticated`, because a new connection rereads the auth token.
+            _ => match reason.as_deref() {
+                Some(QUEUE_BUSY) => CallFailure::AgainHere,
+                Some(LIMIT_REACHED) => {
+                    CallFailure::QuotaReached(ServerFailure::from_status(status))
+                }
+                Some(TOO_MANY_WATCHES) => {
+                    CallFailure::ServerFull(ServerFailure::from_status(status))
+                }
+                _ => CallFailure::Again(ServerFailure::from_status(status)),
+            },
         }
     }
 }

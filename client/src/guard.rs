@@ -575,9 +575,7 @@ impl LockGuard {
             // `Lost` is ambiguous here. The lock may have been lost before it could be marked done.
             // Or it was marked done, but the response went missing, and the client only learned
             // that it no longer holds the lock. Look for the done mark.
-            let request = handle.next_request();
-            let query = Query::Lock { name, token };
-            match handle.ask(|reply| KeeperCommand::Read { request, query, reply }).await {
+            match handle.read(Query::Lock { name, token }).await {
                 Ok(QueryResponse::Lock(info)) if info.holders.iter().any(|holder| holder.done) => {
                     Ok(())
                 }

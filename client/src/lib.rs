@@ -67,7 +67,7 @@
 
 // The files in this directory are the API. They send commands to `keeper/`, which runs on a
 // background thread, drives the state machines in `session/`, and reaches the servers through
-// `net/`. ARCHITECTURE.md lists the layers.
+// `net/`. `reader/` runs the reads and watches. ARCHITECTURE.md lists the layers.
 
 #![warn(missing_docs)]
 
@@ -82,6 +82,7 @@ mod keeper;
 mod lock;
 mod locker;
 mod net;
+mod reader;
 mod schedule;
 mod session;
 mod sigterm;

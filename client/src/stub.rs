@@ -21,6 +21,7 @@ use crate::info::{FencingToken, Holder, LockInfo};
 use crate::keeper::{AcquireRequest, Acquired, CLOSE_LIMIT, HoldUpdate, KeeperCommand};
 use crate::locker::{Locker, LockerFuture};
 use crate::net::transport::{Query, QueryResponse};
+use crate::reader::ReaderCall;
 use crate::session::LeaseUse;
 use crate::session::hold::{CLOSING, HoldEvent};
 use crate::session::lease::{BootTime, GuardCell, LeaseCell};
@@ -241,19 +242,24 @@ impl StubState {
                     hold.cell.revoke(now.plus(hold.ttl), why);
                 }
             }
-            KeeperCommand::Read { query: Query::Lock { name, token }, reply, .. } => {
-                drop(reply.send(Ok(QueryResponse::Lock(self.info(name, token)))));
-            }
-            KeeperCommand::Read { reply, .. } => {
-                let why =
-                    "the stub cannot list, revoke or watch locks; test this against a real server";
-                drop(reply.send(Err(Error::refused("Unimplemented", why))));
-            }
+            KeeperCommand::Read(call) => self.read(call),
             KeeperCommand::Skipped { name, last_run } => self.reporter.skipped(&name, last_run),
             KeeperCommand::Connect { reply, .. } | KeeperCommand::Pause { reply, .. } => {
                 drop(reply.send(Ok(())))
             }
             KeeperCommand::WorkEnded | KeeperCommand::Close { .. } => {}
+        }
+    }
+
+    fn read(&self, call: ReaderCall) {
+        let why = "the stub cannot list, revoke or watch locks; test this against a real server";
+        let unimplemented = Error::refused("Unimplemented", why);
+        match call {
+            ReaderCall::Read { query: Query::Lock { name, token }, reply } => {
+                drop(reply.send(Ok(QueryResponse::Lock(self.info(name, token)))));
+            }
+            ReaderCall::Read { reply, .. } => drop(reply.send(Err(unimplemented))),
+            ReaderCall::Watch { end, .. } => drop(end.send(Err(unimplemented))),
         }
     }
 

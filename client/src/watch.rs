@@ -5,6 +5,7 @@
 //! already seen.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::convert::Infallible;
 use std::fmt;
 use std::future::poll_fn;
 use std::hash::{BuildHasher, RandomState};
@@ -19,9 +20,8 @@ use crate::error::Error;
 use crate::info::LockInfo;
 use crate::keeper::limits;
 use crate::keeper::{KeeperCommand, KeeperHandle, Response};
-use crate::net::transport::{Query, QueryResponse, WatchedStates};
-use crate::session::hold::HoldAction;
-use crate::session::tickets::CallId;
+use crate::net::transport::WatchedStates;
+use crate::reader::ReaderCall;
 
 /// A watch on one lock, or on all locks with a name prefix. See
 /// [`Client::watch`](crate::Client::watch).
@@ -44,10 +44,10 @@ use crate::session::tickets::CallId;
 /// ```
 pub struct Watch {
     handle: KeeperHandle,
-    request: CallId,
     states: mpsc::Receiver<WatchedStates>,
-    /// Receives the error that terminates the watch, which is then stored in `error`.
-    end: Option<Response<QueryResponse>>,
+    /// Receives the error that terminates the watch, which is then stored in `error`. Dropping it
+    /// cancels the watch.
+    end: Option<Response<Infallible>>,
     error: Error,
     /// Whether the `Stream` implementation has already yielded the error.
     has_failed: bool,
@@ -80,25 +80,14 @@ impl Watch {
             What::Prefix(prefix) => limits::prefix(prefix),
         };
 
-        let request = handle.next_request();
-        let query = Query::Watch { what, states: sender };
-        let asked =
-            checked.map(|()| handle.ask(|reply| KeeperCommand::Read { request, query, reply }));
+        let start = |end| KeeperCommand::Read(ReaderCall::Watch { what, states: sender, end });
+        let asked = checked.map(|()| handle.ask(start));
         let (end, error) = match asked {
             Ok(end) => (Some(end), Error::Closed),
             Err(error) => (None, error),
         };
 
-        Watch {
-            handle,
-            request,
-            states,
-            end,
-            error,
-            has_failed: false,
-            known,
-            changes: VecDeque::new(),
-        }
+        Watch { handle, states, end, error, has_failed: false, known, changes: VecDeque::new() }
     }
 
     /// Waits for the next state. [`waiters`](LockInfo::waiters) is always empty, but the holder and
@@ -123,8 +112,9 @@ impl Watch {
     /// # Errors
     ///
     /// All errors are permanent: [`Error::Closed`], [`Error::InvalidArgument`] for an invalid lock
-    /// name or prefix, or [`Error::PermissionDenied`]. If a server has too many watches, the client
-    /// logs one warning and keeps retrying.
+    /// name or prefix, [`Error::PermissionDenied`], or [`Error::LimitReached`] if the client's 16
+    /// connections are full of watches, which takes 1,200 behind a typical HTTP proxy. If a server
+    /// has too many watches, the client logs one warning and keeps retrying.
     ///
     /// # Cancel safety
     ///
@@ -144,9 +134,8 @@ impl Watch {
         }
 
         if let Some(end) = &mut self.end {
-            if let Err(error) = ready!(end.poll_unpin(cx)) {
-                self.error = error;
-            }
+            let Err(error) = ready!(end.poll_unpin(cx));
+            self.error = error;
             self.end = None;
         }
         Poll::Ready(Err(self.error.clone()))
@@ -207,8 +196,10 @@ impl KnownLocks {
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        if self.handle.check_process().is_ok() {
-            self.handle.send(KeeperCommand::end(self.request, HoldAction::Release));
+        // A forked child must not wake the watch's task: a thread in the parent may have held the
+        // runtime's mutex during the fork.
+        if self.handle.check_process().is_err() {
+            std::mem::forget(self.end.take());
         }
     }
 }

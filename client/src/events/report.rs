@@ -15,7 +15,7 @@ use crate::system::log::{Log, log};
 /// less, even for a full queue.
 const DELIVERY_LIMIT: Duration = Duration::from_secs(1);
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Reporter {
     /// The client's event queues. Most clients have none.
     pub queues: Vec<EventSender>,

@@ -5,36 +5,21 @@ use std::collections::{BTreeMap, btree_map};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlock_proto::reason::{LIMIT_REACHED, TOO_MANY_WATCHES};
 use rustc_hash::FxHashSet;
 use smallvec::SmallVec;
-use tokio::time::{Instant, timeout};
-use tokio_util::task::AbortOnDropHandle;
+use tokio::time::Instant;
 
-use super::replacement::Cause;
-use super::{
-    AcquireRequest, Acquired, CallId, Keeper, KeeperCommand, KeeperEvent, ReplySender, Slot,
-};
-use crate::error::{CallFailure, Error, LostReason, ServerFailure, Unavailable};
+use super::{AcquireRequest, Acquired, CallId, Keeper, KeeperCommand, ReplySender, Slot};
+use crate::error::{Error, LostReason, Unavailable};
 use crate::info::LockContention;
-use crate::net::transport::{self, Query, QueryResponse};
-use crate::net::wire::Attachment;
 use crate::session::hold::{HoldEvent, REPORTED};
 use crate::session::lease::{GuardCell, Now};
 use crate::system::exit::EndStage;
-use crate::system::log::log;
 
 /// How much longer a connected client waits after its wait timeout. The cluster times out the wait
 /// too, and its response identifies the holder, which makes for a better error. This allows for a
 /// round trip and two of the 200 ms ticks at which the cluster checks timeouts.
 const WAIT_GRACE: Duration = Duration::from_millis(500);
-
-/// The delay before a failed read is retried.
-const READ_PAUSE: Duration = Duration::from_millis(100);
-
-/// The minimum timeout for one read attempt. Through a follower, a read takes up to five round
-/// trips, so a shorter timeout would cancel every attempt on a slow network.
-const READ_ATTEMPT_MIN: Duration = Duration::from_millis(1_500);
 
 /// The average delay before an election candidate (`lead`) retries when the cluster is out of
 /// capacity. Capacity returns only when other clients release locks or an operator intervenes, so
@@ -75,23 +60,6 @@ pub(super) enum CallState {
     Pausing {
         reply: ReplySender<()>,
     },
-    // `task` is the latest attempt, or `None` if that attempt failed or lost its connection.
-    Reading {
-        query: Query,
-        task: Option<ReadTask>,
-        reply: ReplySender<QueryResponse>,
-        failures: ReadFailures,
-    },
-}
-
-type ReadTask = AbortOnDropHandle<()>;
-
-/// What a read remembers of its failed attempts.
-#[derive(Default)]
-pub(super) struct ReadFailures {
-    has_warned: bool,
-    /// Whether the previous attempt on the current stream found the server behind the leader.
-    was_behind: bool,
 }
 
 impl CallState {
@@ -108,7 +76,7 @@ impl Call {
     /// Whether the call itself needs a stream to a server. Lock operations return `false`: they
     /// belong to a session, and the keeper keeps a stream open as long as any session exists.
     pub(super) fn needs_stream(&self) -> bool {
-        matches!(self.state, CallState::Connecting { .. } | CallState::Reading { .. })
+        matches!(self.state, CallState::Connecting { .. })
     }
 
     /// Whether the caller is waiting for a server's response.
@@ -127,7 +95,6 @@ pub(super) enum Timer {
     Limit,
     WaitEnd,
     WaitGrace,
-    ReadAgain,
     PauseEnd,
     /// Fires after a long wait in the queue, to warn if this client is waiting for a lock that it
     /// already holds.
@@ -189,7 +156,7 @@ impl Keeper {
             KeeperCommand::End { .. } => {}
             _ if self.closing.is_some() => {}
 
-            KeeperCommand::Connect { reply, .. } if self.streams.current.is_some() => {
+            KeeperCommand::Connect { reply, .. } if self.streams.current().is_some() => {
                 let _ = reply.send(Ok(()));
             }
             KeeperCommand::Connect { request, reply } => {
@@ -202,26 +169,13 @@ impl Keeper {
                 self.update(now, request, guard, update, reply)
             }
             KeeperCommand::Expire { guard, why } => self.expire(guard, why),
-            KeeperCommand::Read { request, query, reply } => {
-                let is_watch = query.is_watch();
-                let state = CallState::Reading {
-                    query,
-                    task: None,
-                    reply,
-                    failures: ReadFailures::default(),
-                };
-
-                if is_watch {
-                    self.begin_call(now, request, state);
-                } else {
-                    self.begin_call_with_timeout(now, request, state);
-                }
-                self.unsent_reads.insert(request);
+            KeeperCommand::Read(call) => {
+                self.reader.as_mut().expect("only a closing client has no reader").start(call)
             }
             KeeperCommand::Pause { request, limit, reply } => {
                 // Add jitter, because a cluster that is out of capacity rejects all election
                 // candidates at the same time.
-                let jittered = self.streams.random.around(CAPACITY_PAUSE, 0.5);
+                let jittered = self.streams.random().around(CAPACITY_PAUSE, 0.5);
                 let pause = jittered.min(limit.unwrap_or(Duration::MAX));
 
                 self.begin_call(now, request, CallState::Pausing { reply });
@@ -259,8 +213,8 @@ impl Keeper {
         self.calls.remove(&request).map(|call| call.state)
     }
 
-    /// Completes a call and sends `result` to its caller, if still waiting. Acquires and reads use
-    /// this only to fail, because their successful results carry a value.
+    /// Completes a call and sends `result` to its caller, if still waiting. Acquires use this only
+    /// to fail, because their successful result carries a value.
     pub(super) fn respond(&mut self, request: CallId, result: Result<(), Error>) {
         match self.remove_call(request) {
             Some(
@@ -275,11 +229,6 @@ impl Keeper {
                 }
             }
             Some(CallState::Acquiring { reply, .. }) => {
-                if let Err(error) = result {
-                    let _ = reply.send(Err(error));
-                }
-            }
-            Some(CallState::Reading { reply, .. }) => {
                 if let Err(error) = result {
                     let _ = reply.send(Err(error));
                 }
@@ -306,7 +255,7 @@ impl Keeper {
     /// Fails all calls that are waiting for the first connection. Called when every server has
     /// rejected this client.
     pub(super) fn fail_waiting_calls(&mut self, now: Now) {
-        let auth_error = self.streams.endpoints.auth_error();
+        let auth_error = self.streams.endpoints().auth_error();
         for request in self.calls_that(|state| !matches!(state, CallState::Pausing { .. })) {
             match &auth_error {
                 Some(error) => self.fail(request, error.clone()),
@@ -379,8 +328,8 @@ impl Keeper {
     fn on_timer(&mut self, now: Now, request: CallId, timer: Timer) {
         let Some(call) = self.calls.get_mut(&request) else { return };
         match (timer, &mut call.state) {
-            (Timer::Contact, _) if self.streams.reached_any => {}
-            (Timer::Contact, _) if self.streams.endpoints.is_asked_to_retry() => {
+            (Timer::Contact, _) if self.streams.has_reached_cluster() => {}
+            (Timer::Contact, _) if self.streams.endpoints().is_asked_to_retry() => {
                 self.set_timer(request, now.at + self.connect_timeout, timer);
             }
             (Timer::Contact | Timer::Limit, _) => {
@@ -397,7 +346,7 @@ impl Keeper {
             (Timer::WaitEnd, CallState::Acquiring { slot, .. }) => {
                 if self.sessions.get(*slot).is_some_and(|session| session.is_attached()) {
                     self.set_timer(request, now.at + WAIT_GRACE, Timer::WaitGrace);
-                } else if let Some(ends) = self.streams.single_server.first_survey_ends()
+                } else if let Some(ends) = self.streams.dialer().single_server.first_survey_ends()
                     && now.at < ends + WAIT_GRACE
                 {
                     // A server has responded, but the client is still checking its other endpoints.
@@ -407,16 +356,12 @@ impl Keeper {
                 }
             }
             (Timer::WaitGrace, CallState::Acquiring { .. }) => self.stop_waiting(now, request),
-            (Timer::ReadAgain, CallState::Reading { task, .. }) => {
-                *task = None;
-                self.unsent_reads.insert(request);
-            }
             (Timer::PauseEnd, _) => self.respond(request, Ok(())),
             (Timer::OwnLock, CallState::Acquiring { wanted, .. }) => {
                 let lock = wanted.lock.clone();
                 self.warn_of_own_lock(now, request, &lock);
             }
-            (Timer::WaitEnd | Timer::WaitGrace | Timer::ReadAgain | Timer::OwnLock, _) => {}
+            (Timer::WaitEnd | Timer::WaitGrace | Timer::OwnLock, _) => {}
         }
     }
 
@@ -482,118 +427,6 @@ impl Keeper {
         }
 
         self.respond(request, Err(error));
-    }
-
-    // --------------------------------------------------------------------------------------- reads
-
-    /// Sends the unsent reads over the current connection, whose cluster ID has been verified.
-    pub(super) fn send_reads(&mut self, now: Now) {
-        let Some(stream) = &self.streams.current else { return };
-        let Some(cluster) = &self.streams.endpoints.cluster else { return };
-        let id = stream.id;
-        let share = self.streams.timeout_share();
-
-        let mut expects_response = false;
-        for request in std::mem::take(&mut self.unsent_reads) {
-            let call = self.calls.get_mut(&request).map(|call| &mut call.state);
-            let Some(CallState::Reading { query, task, .. }) = call else { continue };
-            expects_response |= !query.is_watch();
-            let limit = if query.is_watch() { Duration::MAX } else { share.max(READ_ATTEMPT_MIN) };
-
-            let asked = transport::read(stream.conn.clone(), cluster.clone(), query.clone());
-            *task = Some(self.streams.spawn(async move {
-                let result = timeout(limit, asked).await;
-                let result = result
-                    .unwrap_or_else(|_| Err(CallFailure::Again(ServerFailure::silence(limit))));
-                KeeperEvent::ReadResult { stream: id, request, result }
-            }));
-        }
-
-        if expects_response && let Some(probe) = self.streams.probe_of(id) {
-            probe.on_request_sent(now.at);
-        }
-    }
-
-    /// Aborts all reads in flight, so that they are resent on the connection of the next stream.
-    pub(super) fn resend_reads(&mut self) {
-        for (&request, call) in &mut self.calls {
-            if let CallState::Reading { task, failures, .. } = &mut call.state {
-                *task = None;
-                failures.was_behind = false;
-                self.unsent_reads.insert(request);
-            }
-        }
-    }
-
-    /// Handles the result of an attempt that was sent on the connection of `stream`.
-    pub(super) fn on_read_completed(
-        &mut self,
-        now: Now,
-        stream: Attachment,
-        request: CallId,
-        result: Result<QueryResponse, CallFailure>,
-    ) {
-        if !self.calls.contains_key(&request) {
-            return;
-        }
-        let is_current = self.streams.current.as_ref().is_some_and(|current| current.id == stream);
-        let response = match result {
-            Ok(response) => Ok(response),
-            Err(CallFailure::Final(error)) => Err(error),
-            Err(failure) if is_current => return self.retry_read(now, request, failure),
-            // `resend_reads` has already retried the read, and the failure says nothing about the
-            // current connection.
-            Err(_) => return,
-        };
-
-        self.streams.on_stream_working(now.at);
-        self.streams.replacement.on_read_succeeded();
-        if let Some(stream) = &mut self.streams.current {
-            stream.probe.on_response(now.at);
-        }
-        if let Some(CallState::Reading { reply, .. }) = self.remove_call(request) {
-            let _ = reply.send(response);
-        }
-    }
-
-    /// Schedules the next attempt of a read, and decides whether it needs another connection.
-    fn retry_read(&mut self, now: Now, request: CallId, failure: CallFailure) {
-        let call = self.calls.get_mut(&request).map(|call| &mut call.state);
-        let Some(CallState::Reading { query, task, failures, .. }) = call else { return };
-
-        // A watch has no time limit, so its caller would never learn why nothing arrives.
-        if let CallFailure::Again(ServerFailure { reason, .. }) = &failure
-            && query.is_watch()
-            && [TOO_MANY_WATCHES, LIMIT_REACHED].iter().any(|limit| reason.contains(limit))
-            && !std::mem::replace(&mut failures.has_warned, true)
-        {
-            log!(self.reporter.log, WARN, [reason], reason, "watch rejected; retrying");
-        }
-
-        let is_behind =
-            matches!(&failure, CallFailure::Again(failure) if failure.is_server_behind());
-        let was_behind = std::mem::replace(&mut failures.was_behind, is_behind);
-        *task = None;
-        self.unsent_reads.remove(&request);
-        self.set_timer(request, now.at + READ_PAUSE, Timer::ReadAgain);
-
-        let has_sessions = !self.sessions.is_empty();
-        let (cause, failure) = match failure {
-            CallFailure::AgainElsewhere(failure) => (Cause::ServerBehind, failure),
-            // One attempt waits only 2 s for the server to catch up, which a disk stall can exceed.
-            // That is no reason to move the sessions.
-            CallFailure::Again(failure) if is_behind && (was_behind || !has_sessions) => {
-                (Cause::ServerBehind, failure)
-            }
-            CallFailure::Again(failure) if !has_sessions => return self.fail_over(now, failure),
-            CallFailure::Again(failure) if failure.is_transport_error() => {
-                (Cause::NoNewStreams, failure)
-            }
-            // Otherwise, a client with sessions fails over only when a renewal or health
-            // check fails.
-            _ => return,
-        };
-        self.streams.request_replacement(cause, failure, now.at);
     }
 }
 

@@ -62,6 +62,7 @@ impl Keeper {
         }
 
         self.end_calls();
+        self.reader = None;
         self.shared = Default::default();
         self.continue_closing(now);
     }

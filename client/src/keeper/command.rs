@@ -19,6 +19,7 @@ use crate::keeper::config::ClientConfig;
 use crate::keeper::watchdog::WatchdogHandle;
 use crate::net::transport::{Query, QueryResponse};
 use crate::net::wire::{LockArguments, WaitLimit};
+use crate::reader::ReaderCall;
 use crate::session::LeaseUse;
 use crate::session::hold::{CLOSING, HoldAction, HoldEvent};
 use crate::session::lease::{GuardCell, LeaseTerms};
@@ -47,7 +48,7 @@ pub(crate) enum KeeperCommand {
         wanted: AcquireRequest,
         reply: ReplySender<Acquired>,
     },
-    // Ends a hold, or cancels an acquire or a watch. `keep` is the retention period for `MarkDone`.
+    // Ends a hold, or cancels an acquire. `keep` is the retention period for `MarkDone`.
     // `limit` is how long the caller waits for the reply, and defaults to the connect timeout.
     End {
         request: CallId,
@@ -73,11 +74,8 @@ pub(crate) enum KeeperCommand {
         name: String,
         last_run: Option<Duration>,
     },
-    Read {
-        request: CallId,
-        query: Query,
-        reply: ReplySender<QueryResponse>,
-    },
+    // The keeper only passes this on to the reader.
+    Read(ReaderCall),
     // Provides a retry delay: replies after about a second, or after `limit` if that is shorter.
     Pause {
         request: CallId,
@@ -219,6 +217,11 @@ impl KeeperHandle {
             Err(forked) => drop(reply.send(Err(forked))),
         }
         response.unwrap_or_else(|_| Err(Error::Closed))
+    }
+
+    /// Posts a read immediately, and returns a future for the response.
+    pub(crate) fn read(&self, query: Query) -> Response<QueryResponse> {
+        self.ask(|reply| KeeperCommand::Read(ReaderCall::Read { query, reply }))
     }
 
     /// Fails in a forked child, which has no keeper thread and must not use its parent's sessions.

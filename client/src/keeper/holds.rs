@@ -33,7 +33,7 @@ impl Keeper {
         let (slot, cell) = match self.remove_call(request) {
             Some(CallState::Acquiring { slot, .. }) => return self.abandon(slot, request),
             Some(CallState::Holding { slot, cell }) => (slot, cell),
-            // The call is a watch, or the lock was lost before the command arrived.
+            // The lock was lost before the command arrived.
             _ => {
                 if let Some(reply) = reply {
                     let _ = reply.send(Err(LostReason::Expired.into()));

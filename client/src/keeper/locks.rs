@@ -48,7 +48,7 @@ impl Keeper {
             }
             // The wait includes the time to reach a server.
             Some(wait) => self.set_timer(request, now.at + wait, Timer::WaitEnd),
-            None if is_exiting || self.streams.reached_any => {}
+            None if is_exiting || self.streams.has_reached_cluster() => {}
             None => self.set_timer(request, now.at + self.connect_timeout, Timer::Contact),
         }
 
@@ -90,10 +90,10 @@ impl Keeper {
         }
 
         let slot = self.next_slot();
-        let secret = self.streams.random.secret();
+        let secret = self.streams.random().secret();
         let owner = self.owner.clone();
         let clock = self.clock.clone();
-        let endpoints = self.streams.endpoints.len() as u32;
+        let endpoints = self.streams.endpoints().len() as u32;
         let session = ClientSession::new(kind, terms, secret, owner, clock, endpoints);
         self.sessions.insert(slot, session);
 
@@ -186,14 +186,14 @@ impl Keeper {
         if self.sessions.is_empty() {
             // Without sessions, the client stops reconnecting, so it cannot track an outage.
             self.logged_outage = None;
-            self.streams.silent_since = None;
+            self.streams.forget_outage();
         }
         if self.is_paused(now) && self.logged_outage.is_none() {
             // A deliberate pause before reconnecting (see `spread.rs`) is not an outage.
-            self.streams.silent_since = None;
+            self.streams.forget_outage();
         }
 
-        match (self.logged_outage, self.streams.silent_since) {
+        match (self.logged_outage, self.streams.silent_since()) {
             (None, Some(since)) if now.at >= since + OUTAGE_MIN => {
                 self.logged_outage = Some(since);
                 let holders = || self.sessions.iter().filter(|session| session.holds_locks());
@@ -289,7 +289,7 @@ impl Keeper {
 
         let holding = CallState::Holding { slot, cell: cell.clone() };
         if let CallState::Acquiring { reply, .. } = std::mem::replace(&mut call.state, holding) {
-            let endpoint = self.streams.current.as_ref().map(|stream| stream.endpoint.clone());
+            let endpoint = self.streams.current().map(|stream| stream.endpoint().clone());
             let acquired = Acquired { cell, attempts, endpoint: endpoint.unwrap_or_default() };
             // If the caller has dropped its future, the drop has posted `KeeperCommand::End`, so
             // the lock does not leak.

@@ -5,6 +5,8 @@
 //! and one `select!` loop handles all events. A *session* (`session/`) is one lease (`lease.rs`)
 //! and its lock requests (`tickets.rs`). An *open* creates a session on the cluster, and a *resume*
 //! recovers its state after a failover. Both *attach* the session to the current stream.
+//!
+//! Reads and watches are not the keeper's business: it passes them on to `reader/`.
 
 mod calls;
 mod close;
@@ -13,9 +15,7 @@ pub(crate) mod config;
 mod holds;
 pub(crate) mod limits;
 mod locks;
-mod lookups;
 mod probe;
-mod replacement;
 mod sessions;
 mod shared;
 mod spread;
@@ -23,9 +23,8 @@ mod standby;
 mod streams;
 pub(crate) mod watchdog;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,13 +33,14 @@ use rustc_hash::FxHashMap;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-use crate::error::{CallFailure, LostReason, ServerFailure};
+use crate::error::{LostReason, ServerFailure};
 use crate::events::report::Reporter;
 use crate::keeper::config::ClientConfig;
-use crate::net::endpoints::EndpointRotation;
-use crate::net::single_server::{SURVEY_LIMIT, SingleServerCheck};
-use crate::net::transport::{AcceptedStream, Conn, Connector, Health, QueryResponse};
+use crate::net::dialer::Dialer;
+use crate::net::lookups::LookedUp;
+use crate::net::transport::{AcceptedStream, Conn, Health};
 use crate::net::wire::{Attachment, Key, Number, OpError, ServerEvent, SessionId, millis};
+use crate::reader::Reader;
 use crate::session::lease::{BootTime, Now};
 use crate::session::tickets::{CallId, Effects};
 use crate::session::{ClientSession, LeaseExpired};
@@ -55,17 +55,22 @@ pub(crate) use command::{
 };
 use sessions::Sessions;
 use shared::SharedSessions;
-use streams::{Need, ServerStreams};
+use streams::{Need, OpenStream, ServerStreams};
 
 /// Events from the keeper's tasks.
 enum KeeperEvent {
-    LookedUp { name: String, found: Result<Vec<String>, ServerFailure> },
+    LookedUp(LookedUp),
     Connected { attempt: u64, result: Result<Box<AcceptedStream>, ServerFailure> },
     Received { stream: Attachment, result: Result<Vec<ServerEvent>, ServerFailure> },
     Probed { stream: Attachment, health: Health },
     StandbyReady { id: u64, target: ConnectTarget, conn: Conn },
     StandbyGone { id: u64 },
-    ReadResult { stream: Attachment, request: CallId, result: Result<QueryResponse, CallFailure> },
+}
+
+impl From<LookedUp> for KeeperEvent {
+    fn from(result: LookedUp) -> KeeperEvent {
+        KeeperEvent::LookedUp(result)
+    }
 }
 
 /// Capacity of the channel from the tasks to the keeper. It is full only while the keeper is busy,
@@ -127,6 +132,8 @@ pub(crate) struct Keeper {
     /// a lease.
     recent_time: BootTime,
     reporter: Reporter,
+    /// `None` once the client is closing.
+    reader: Option<Reader>,
     streams: ServerStreams,
     sessions: Sessions,
     shared: SharedSessions,
@@ -135,8 +142,6 @@ pub(crate) struct Keeper {
     /// in the meantime: see `attaching`.
     by_key: BTreeMap<Key, Slot>,
     calls: FxHashMap<CallId, Call>,
-    /// The reads that have yet to be sent. Some of these calls may have completed in the meantime.
-    unsent_reads: BTreeSet<CallId>,
     timers: Timers,
     last_slot: u64,
     last_key: u64,
@@ -169,27 +174,19 @@ impl Keeper {
         commands: mpsc::UnboundedReceiver<KeeperCommand>,
     ) -> io::Result<Keeper> {
         let environment = config.environment;
-        let mut random = Random::new(environment.seed)?;
+        let log = reporter.log.clone();
+        let dialer =
+            Dialer::new(config.endpoints, &environment, config.connect_timeout, log.clone());
+        let dialer = Arc::new(dialer);
 
-        let single_server = SingleServerCheck::new(
-            config.endpoints.clone(),
-            environment.resolve.clone(),
-            SURVEY_LIMIT.min(config.connect_timeout / 2),
-        );
-
-        // Start at a random endpoint, so that clients with the same endpoint list spread across
-        // the servers.
-        let start = random.below(config.endpoints.len());
-        let is_address = |endpoint: &String| {
-            environment.resolve.is_none() || endpoint.parse::<SocketAddr>().is_ok()
-        };
-        let (addresses, names) = config.endpoints.into_iter().partition(is_address);
-        let endpoints = EndpointRotation::new(addresses, names, start);
+        // In a simulation, reads must not change the keeper's random choices.
+        let readers_random = Random::new(environment.seed.map(|seed| !seed))?;
+        let reader =
+            Reader::new(dialer.clone(), reporter.clone(), readers_random, config.waits_for_dns);
 
         let (sender, keeper_events) = mpsc::channel(KEEPER_EVENTS_MAX);
-        let connector = Connector { dial: environment.dial, auth_token: environment.auth_token };
-        let network = (environment.resolve, connector, random);
-        let log = reporter.log.clone();
+        let random = Random::new(environment.seed)?;
+        let streams = ServerStreams::new(dialer, reporter.clone(), random, sender);
 
         Ok(Keeper {
             commands,
@@ -200,20 +197,13 @@ impl Keeper {
             recent_time: BootTime::ZERO,
             clock: environment.clock,
             reporter,
-            streams: ServerStreams::new(
-                network,
-                sender,
-                config.connect_timeout,
-                endpoints,
-                single_server,
-                log.clone(),
-            ),
+            reader: Some(reader),
+            streams,
             sessions: Sessions::default(),
             shared: SharedSessions::default(),
             by_id: BTreeMap::new(),
             by_key: BTreeMap::new(),
             calls: FxHashMap::default(),
-            unsent_reads: BTreeSet::new(),
             timers: Timers::default(),
             last_slot: 0,
             last_key: 0,
@@ -321,7 +311,6 @@ impl Keeper {
             self.timers.first(),
             streams,
             probe,
-            self.replacement_due_at(),
             self.closing.as_ref().and_then(Closing::wakes_at),
             self.paused_until,
         ];
@@ -331,13 +320,13 @@ impl Keeper {
 
     /// When the health check of the current stream next needs attention.
     fn probe_wakes_at(&self) -> Option<Instant> {
-        let probe = &self.streams.current.as_ref()?.probe;
+        let stream = self.streams.current()?;
         let may_have_waiting_caller =
             || self.calls.len() > CALLS_SCANNED_MAX || self.calls.values().any(Call::is_pending);
-        if probe.is_at_rest() && !may_have_waiting_caller() {
+        if stream.is_at_rest() && !may_have_waiting_caller() {
             return None;
         }
-        probe.wakes_at()
+        stream.probe_wakes_at()
     }
 
     /// Summarizes whether, and how urgently, the sessions and calls need a stream.
@@ -388,15 +377,29 @@ impl Keeper {
 
         self.renew_due_sessions(now);
         self.queue_operations(now);
-        self.send_reads(now);
         self.check_health_and_connect(now);
         self.streams.flush(now.at);
 
-        for (endpoint, reason) in self.streams.failovers.drain(..) {
-            self.reporter.failover(&endpoint, &reason);
-        }
+        self.streams.share_use(!self.sessions.is_empty());
         self.log_outage(now);
+        self.check_invariants();
         self.sessions.put_to_sleep(now);
+    }
+
+    /// Only in tests and simulations, because a panic would cost the client all of its locks.
+    fn check_invariants(&self) {
+        if !cfg!(debug_assertions) {
+            return;
+        }
+        self.streams.check_invariants();
+
+        assert_eq!(self.reader.is_none(), self.closing.is_some(), "closing must end all reads");
+        assert!(
+            self.streams.current().is_some()
+                || !self.sessions.any_awake(ClientSession::is_attached),
+            "a session can be attached only to the current stream"
+        );
+        assert!(self.by_id.len() <= self.sessions.len(), "a removed session must lose its ID");
     }
 
     /// Starts the health check and the connection attempts that are due.
@@ -404,9 +407,6 @@ impl Keeper {
         self.skip_probe_if_idle(now);
         self.streams.probe_if_due(now.at, || self.calls.values().any(Call::is_pending));
 
-        if self.replacement_due_at().is_some_and(|at| at <= now.at) {
-            self.streams.start_replacement(now.at);
-        }
         if self.streams.wakes_at(self.need_of_stream(now)).is_some_and(|at| at <= now.at) {
             self.streams.start_due_attempts(self.need(now));
         }
@@ -444,10 +444,10 @@ impl Keeper {
     /// request may have been lost on its way to the leader, as in a leader change that the server
     /// did not report. The resume reveals which requests must be resent.
     fn resume_if_responses_missing(&mut self, now: Now) {
-        if let Some(stream) = &self.streams.current
+        if let Some(stream) = self.streams.current()
             && self.sessions.any_awake(|session| session.is_missing_response(now))
         {
-            let attachment = stream.id.0;
+            let attachment = stream.id().0;
             log!(
                 self.reporter.log,
                 DEBUG,
@@ -464,7 +464,7 @@ impl Keeper {
     /// Resumes every session on the current stream, because operations in flight may have
     /// been lost.
     fn resume_all(&mut self) {
-        self.streams.send_queue.clear();
+        self.streams.discard_unsent();
         self.detach_all();
     }
 
@@ -472,7 +472,6 @@ impl Keeper {
         self.streams.retire_current(failure, self.need(now));
         self.pause_if_idle(now);
         self.detach_all();
-        self.resend_reads();
     }
 
     /// Detaches all sessions and resets their response timeouts. If there is a current stream,
@@ -534,7 +533,7 @@ impl Keeper {
             let Some(id) = session.id() else { continue };
             if session.wants_renewal(now) {
                 let next_in =
-                    self.streams.random.around(session.renewal_interval(), RENEWAL_SPREAD);
+                    self.streams.random().around(session.renewal_interval(), RENEWAL_SPREAD);
                 let ttl = session.queue_renewal(now, number, next_in);
                 due.entry(ttl).or_default().push(id.0);
             }
@@ -559,7 +558,7 @@ impl Keeper {
 
     /// Queues the opens and resumes that are due, and the operations of attached sessions.
     fn queue_operations(&mut self, now: Now) {
-        let attachment = self.streams.current.as_ref().map(|stream| stream.id);
+        let attachment = self.streams.current().map(OpenStream::id);
         let is_paused = self.paused_until.is_some();
         let awake = self.sessions.awake();
 
@@ -591,11 +590,10 @@ impl Keeper {
             self.streams.push(op);
         }
 
-        let has_two_streams = attachment.is_some() && self.streams.retired.is_some();
-        if has_two_streams && self.sessions.iter().all(ClientSession::is_attached) {
+        if self.streams.has_two_streams() && self.sessions.iter().all(ClientSession::is_attached) {
             // Every session has moved to the current stream, so responses on the previous stream
             // are no longer needed.
-            self.streams.retired = None;
+            self.streams.close_retired();
         }
     }
 
@@ -605,9 +603,9 @@ impl Keeper {
         self.recent_time = now.boot;
 
         match event {
-            KeeperEvent::LookedUp { name, found } => {
-                self.streams.on_looked_up(&name, found, self.need(now));
-                let endpoints = self.streams.endpoints.len() as u32;
+            KeeperEvent::LookedUp(result) => {
+                self.streams.on_looked_up(result, self.need(now));
+                let endpoints = self.streams.endpoints().len() as u32;
                 self.sessions.iter_mut().for_each(|session| session.endpoints = endpoints);
             }
             KeeperEvent::Connected { attempt, result } => {
@@ -620,22 +618,16 @@ impl Keeper {
                 if self.streams.on_stream_closed(stream, failure, self.need(now)) {
                     self.pause_if_idle(now);
                     self.detach_all();
-                    self.resend_reads();
                 }
             }
             KeeperEvent::Probed { stream, health } => {
-                self.streams.on_probed(stream, health, now.at)
+                let are_attached = self.sessions.iter().all(ClientSession::is_attached);
+                self.streams.on_probed(stream, health, are_attached, now.at)
             }
             KeeperEvent::StandbyReady { id, target, conn } => {
-                self.streams.standby.on_ready(id, target, conn)
+                self.streams.on_standby_ready(id, target, conn)
             }
-            KeeperEvent::StandbyGone { id } => {
-                let streams = &mut self.streams;
-                streams.standby.on_gone(id, now.at, streams.spread, &mut streams.random);
-            }
-            KeeperEvent::ReadResult { stream, request, result } => {
-                self.on_read_completed(now, stream, request, result)
-            }
+            KeeperEvent::StandbyGone { id } => self.streams.on_standby_gone(id, now.at),
         }
     }
 
@@ -649,9 +641,8 @@ impl Keeper {
         if has_new_stream {
             self.paused_until = None;
             self.detach_all();
-            self.resend_reads();
             self.complete_connect_calls();
-        } else if self.streams.is_rejected_everywhere() {
+        } else if self.streams.endpoints().is_never_accepted() {
             self.fail_waiting_calls(now);
         } else {
             self.pause_if_idle(now);
@@ -661,9 +652,7 @@ impl Keeper {
     /// Handles a message from a server, which can carry many events.
     fn on_message(&mut self, now: Now, stream: Attachment, events: Vec<ServerEvent>) {
         self.new_responses = events.len();
-        if let Some(probe) = self.streams.probe_of(stream) {
-            probe.on_response(now.at);
-        }
+        self.streams.on_response(stream, now.at);
 
         let mut effects = Vec::new();
         for event in events {
@@ -718,7 +707,7 @@ impl Keeper {
             }
 
             // The remaining events count only on the current stream.
-            _ if self.streams.current.as_ref().is_none_or(|current| current.id != stream) => {}
+            _ if self.streams.current().is_none_or(|current| current.id() != stream) => {}
 
             ServerEvent::Opened { key, session, number } => {
                 let Some(slot) = self.attaching(key) else { return };

@@ -7,16 +7,10 @@
 //! The client looks for another server while its own is suspect. It keeps using the current stream
 //! until a new one is open, so a false alarm cancels nothing.
 
-use std::time::Duration;
-
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::system::environment::PROBE_DELAY;
-
-/// The interval between probes of a silent server while the client is only waiting in a lock's
-/// queue or watching a lock.
-const WAITING_DELAY: Duration = Duration::from_secs(1);
+use crate::system::environment::{PROBE_DELAY, WAITING_PROBE_DELAY};
 
 pub(super) struct Probe {
     /// When the server last responded, or when the client last found that it expects no response.
@@ -25,7 +19,6 @@ pub(super) struct Probe {
     asked_at: Option<Instant>,
     /// The health check in flight, and when it was sent.
     running: Option<(Instant, AbortOnDropHandle<()>)>,
-    is_suspect: bool,
 }
 
 /// The action to take at [`Probe::wakes_at`].
@@ -37,11 +30,7 @@ pub(super) enum ProbeStep {
 
 impl Probe {
     pub(super) fn new(now: Instant) -> Probe {
-        Probe { quiet_since: now, asked_at: None, running: None, is_suspect: false }
-    }
-
-    pub(super) fn is_suspect(&self) -> bool {
-        self.is_suspect
+        Probe { quiet_since: now, asked_at: None, running: None }
     }
 
     /// Records that the client sent a request that should get a prompt response.
@@ -49,32 +38,23 @@ impl Probe {
         self.asked_at.get_or_insert(now);
     }
 
-    /// Records that the server responded, either on the stream or to a read.
-    pub(super) fn on_response(&mut self, now: Instant) {
-        if !self.is_suspect {
-            *self = Probe::new(now);
-        }
-    }
-
-    /// Whether nothing is in flight and the server is not suspect, so that a health check is needed
-    /// only if a caller is waiting.
+    /// Whether nothing is in flight.
     pub(super) fn is_at_rest(&self) -> bool {
-        self.asked_at.is_none() && self.running.is_none() && !self.is_suspect
+        self.asked_at.is_none() && self.running.is_none()
     }
 
-    /// Whether a [`ProbeStep`] is due while a request is awaiting a response.
-    pub(super) fn is_due_for_request(&self, now: Instant) -> bool {
-        self.asked_at.is_some() && self.wakes_at().is_some_and(|at| at <= now)
+    pub(super) fn awaits_response(&self) -> bool {
+        self.asked_at.is_some()
     }
 
-    pub(super) fn wakes_at(&self) -> Option<Instant> {
-        match (&self.running, self.is_suspect) {
+    pub(super) fn wakes_at(&self, is_suspect: bool) -> Option<Instant> {
+        match (&self.running, is_suspect) {
             (Some(_), true) => None,
             (Some((sent, _)), false) => Some(*sent + PROBE_DELAY),
             (None, true) => Some(self.quiet_since + PROBE_DELAY),
-            (None, false) => {
-                Some(self.asked_at.map_or(self.quiet_since + WAITING_DELAY, |at| at + PROBE_DELAY))
-            }
+            (None, false) => Some(
+                self.asked_at.map_or(self.quiet_since + WAITING_PROBE_DELAY, |at| at + PROBE_DELAY),
+            ),
         }
     }
 
@@ -83,9 +63,10 @@ impl Probe {
     pub(super) fn next_step(
         &mut self,
         now: Instant,
+        is_suspect: bool,
         is_waiting: impl FnOnce() -> bool,
     ) -> Option<ProbeStep> {
-        if self.wakes_at()? > now {
+        if self.wakes_at(is_suspect)? > now {
             return None;
         }
         if self.running.is_some() {
@@ -93,7 +74,7 @@ impl Probe {
         }
 
         self.quiet_since = now;
-        (self.is_suspect || self.asked_at.is_some() || is_waiting()).then_some(ProbeStep::Send)
+        (is_suspect || self.asked_at.is_some() || is_waiting()).then_some(ProbeStep::Send)
     }
 
     pub(super) fn on_probe_sent(&mut self, now: Instant, task: AbortOnDropHandle<()>) {
@@ -108,10 +89,5 @@ impl Probe {
             self.asked_at = Some(now);
         }
         self.running.take().is_some()
-    }
-
-    /// Sets whether the server is suspect. Returns whether the value changed.
-    pub(super) fn set_suspect(&mut self, is_suspect: bool) -> bool {
-        std::mem::replace(&mut self.is_suspect, is_suspect) != is_suspect
     }
 }

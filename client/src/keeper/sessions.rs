@@ -34,6 +34,10 @@ impl Sessions {
         self.all.is_empty()
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.all.len()
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = &ClientSession> {
         self.all.values().map(|(session, _)| session)
     }

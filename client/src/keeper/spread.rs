@@ -34,19 +34,19 @@ impl Keeper {
     /// the clients that have already reconnected, so its first hints are too small. Only
     /// `fade_spread` lowers the stored hint.
     pub(super) fn note_spread_hint(&mut self, spread: Duration) {
-        self.streams.spread = self.streams.spread.max(spread.min(SPREAD_MAX));
+        self.streams.set_spread(self.streams.spread().max(spread.min(SPREAD_MAX)));
     }
 
     /// Halves the stored hint after each renewal. If the fleet is still large, the leader sends a
     /// new hint after the renewal.
     pub(super) fn fade_spread(&mut self) {
-        self.streams.spread /= 2;
+        self.streams.set_spread(self.streams.spread() / 2);
     }
 
     /// How long this client can safely wait for a busy cluster, or zero if the client is not idle.
     /// Scans all calls and sessions.
     pub(super) fn slack(&self, now: Now) -> Duration {
-        if self.streams.spread < Duration::from_millis(1)
+        if self.streams.spread() < Duration::from_millis(1)
             || self.calls.values().any(Call::is_pending)
         {
             return Duration::ZERO;
@@ -56,7 +56,7 @@ impl Keeper {
             Some(remaining) if session.is_idle() => remaining.saturating_sub(RESERVE) / 2,
             _ => Duration::ZERO,
         });
-        spare.min().unwrap_or_default().min(self.streams.spread)
+        spare.min().unwrap_or_default().min(self.streams.spread())
     }
 
     /// Starts a pause if the client is idle and not already paused. The pause is a fraction of the
@@ -68,8 +68,8 @@ impl Keeper {
             return;
         }
 
-        let spread = self.streams.spread;
-        let random_pause = self.streams.random.around(slack / 2, 1.0);
+        let spread = self.streams.spread();
+        let random_pause = self.streams.random().around(slack / 2, 1.0);
         let pauses = self.sessions.iter().map(|session| match session.until_renewal(now) {
             Some(until_renewal) => {
                 let share = spread.div_duration_f64(session.renewal_interval());
@@ -82,7 +82,7 @@ impl Keeper {
         // Also postpone dialing the standby connection (a spare connection to a second server). Its
         // TLS handshake is expensive, and would slow the servers down while other clients are still
         // resuming their sessions.
-        self.streams.standby.postpone(now.at, spread, &mut self.streams.random);
+        self.streams.postpone_standby(now.at);
     }
 
     /// Clears a pause that has elapsed. If the application needs the cluster or a lease is running
@@ -113,12 +113,11 @@ impl Keeper {
     /// Skips an idle client's health check, which would only add to the load. The client still
     /// fails over if a renewal times out.
     pub(super) fn skip_probe_if_idle(&mut self, now: Now) {
-        let probe = self.streams.current.as_ref().map(|stream| &stream.probe);
-        if probe.is_some_and(|probe| probe.is_due_for_request(now.at))
+        if let Some(stream) = self.streams.current()
+            && stream.is_probe_due_for_request(now.at)
             && self.slack(now) > PROBE_DELAY
-            && let Some(stream) = &mut self.streams.current
         {
-            stream.probe.on_response(now.at);
+            self.streams.on_response(stream.id(), now.at);
         }
     }
 }

@@ -13,50 +13,43 @@
 //!
 //! A server that fails a health check is *suspect* (`probe.rs`). The client then tries all
 //! endpoints while it keeps using the current stream. The suspect address is also tried, last,
-//! because it may be a load balancer in front of other servers. The same search replaces a
-//! connection that no longer serves reads (`replacement.rs`).
+//! because it may be a load balancer in front of other servers. `Leaving` in `open_stream.rs`
+//! lists all reasons for such a search.
 //!
 //! A client's first stream may reach a follower, which forwards requests and reports the leader's
 //! address. If that address is a known endpoint, the client tries once to move there, to save the
 //! extra hop. It does not follow later leaders, because moving all clients after every election
 //! would cost more than forwarding does.
 
+mod open_stream;
+
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlock_proto::v1::{self, session_op::Op};
+use raftlock_proto::v1::session_op::Op;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::KeeperEvent;
-use super::lookups::Lookups;
 use super::probe::{Probe, ProbeStep};
-use super::replacement::{Cause, Replacement};
 use super::standby::Standby;
 use crate::error::{EndpointFailure, ServerFailure};
-use crate::net::endpoints::{EndpointRotation, Reached};
+use crate::events::report::Reporter;
+use crate::net::dialer::{Dialer, STEADY};
+use crate::net::endpoints::EndpointRotation;
+use crate::net::lookups::{LookedUp, Lookups};
 use crate::net::retry::Retry;
-use crate::net::single_server::SingleServerCheck;
-use crate::net::transport::{self, AcceptedStream, Conn, Connector, Health};
+use crate::net::transport::{self, AcceptedStream, Conn, Health};
 use crate::net::wire::{Attachment, SendQueue};
-use crate::system::environment::{
-    ConnectTarget, DIAL_LIMIT, HEAD_START, LOOKUP_LIMIT, REDIAL_DELAY, Random, Resolve,
-};
-use crate::system::log::{Log, log};
+use crate::system::environment::{ConnectTarget, DIAL_LIMIT, HEAD_START, REDIAL_DELAY, Random};
+use crate::system::log::log;
+use open_stream::Leaving;
+pub(super) use open_stream::OpenStream;
 
 /// The minimum time before a connection attempt counts as overdue.
 const ATTEMPT_MIN: Duration = Duration::from_millis(100);
-
-/// The connect timeout is divided among the endpoints, but into at most this many shares. Smaller
-/// shares would be too short for a slow network, and endpoints are tried in parallel anyway.
-const SHARES_MAX: u32 = 5;
-
-/// A stream that closes after working for this long counts as a success, and a shorter-lived stream
-/// as a failed attempt. Otherwise, endpoints that accept a stream, respond and then close it would
-/// be retried in a busy loop.
-const STEADY: Duration = Duration::from_secs(1);
 
 /// The longest that an *idle* client (one that only holds locks; see `spread.rs`) waits for a
 /// stream to open on its *standby* connection (a spare connection to a second server). The limit is
@@ -81,30 +74,6 @@ pub(super) struct Need {
     pub left_behind: bool,
     /// How long the client can safely wait for a busy cluster: see `spread.rs`.
     pub slack: Duration,
-}
-
-pub(super) struct OpenStream {
-    pub id: Attachment,
-    pub conn: Conn,
-    target: ConnectTarget,
-    /// The server's address, as reported with every grant.
-    pub endpoint: Arc<str>,
-    outbound: mpsc::Sender<v1::SessionRequest>,
-    pub since: Instant,
-    is_draining: bool,
-    pub probe: Probe,
-    /// The leader's endpoint, if this is the client's first stream and its server is a follower.
-    /// The leader is tried once.
-    leader_to_try: Option<ConnectTarget>,
-    /// Whether the server has opened or resumed a session on this stream, or responded to a read.
-    has_served: bool,
-    _reader: AbortOnDropHandle<()>,
-}
-
-impl OpenStream {
-    fn is_steady(&self, now: Instant) -> bool {
-        self.has_served && now >= self.since + STEADY
-    }
 }
 
 struct ConnectAttempt {
@@ -138,21 +107,19 @@ struct AttemptLimits {
     abort_after: Duration,
 }
 
+/// [`check_invariants`](Self::check_invariants) states how the fields relate.
 pub(super) struct ServerStreams {
-    resolve: Option<Resolve>,
-    connector: Connector,
-    pub single_server: Arc<SingleServerCheck>,
-    /// The source of all of this client's random choices.
-    pub random: Random,
+    dialer: Arc<Dialer>,
+    reporter: Reporter,
+    /// The source of all of the keeper's random choices.
+    random: Random,
     keeper_events: mpsc::Sender<KeeperEvent>,
-    connect_timeout: Duration,
-    log: Log,
-    pub endpoints: EndpointRotation,
+    endpoints: EndpointRotation,
     retry: Retry,
     /// The stream in use.
-    pub current: Option<OpenStream>,
+    current: Option<OpenStream>,
     /// The previous stream. Late responses on it are still processed, but nothing more is sent.
-    pub retired: Option<OpenStream>,
+    retired: Option<OpenStream>,
     /// The connection attempts in progress. Each endpoint has at most one that is overdue and one
     /// that is not.
     attempts: Vec<ConnectAttempt>,
@@ -163,41 +130,32 @@ pub(super) struct ServerStreams {
     backoff_ends: Option<Instant>,
     lookups: Lookups,
     round_since: Option<Instant>,
-    pub standby: Standby,
-    pub replacement: Replacement,
+    standby: Standby,
     /// The period over which the leader has asked clients to spread their reconnects: see
     /// `spread.rs`.
-    pub spread: Duration,
-    pub send_queue: SendQueue,
+    spread: Duration,
+    send_queue: SendQueue,
     /// The last ID assigned to a stream or a connection attempt.
     last_id: u64,
-    /// Whether any endpoint of the cluster has ever accepted a stream from this client.
-    pub reached_any: bool,
+    /// Whether the client has ever had a stream.
+    has_opened: bool,
     /// The start of the current outage, during which no server has responded.
-    pub silent_since: Option<Instant>,
-    /// The endpoints that failed while in use, and why. The keeper reports them in the same
-    /// loop iteration.
-    pub failovers: Vec<(String, String)>,
+    silent_since: Option<Instant>,
 }
 
 impl ServerStreams {
     pub(super) fn new(
-        (resolve, connector, random): (Option<Resolve>, Connector, Random),
+        dialer: Arc<Dialer>,
+        reporter: Reporter,
+        mut random: Random,
         keeper_events: mpsc::Sender<KeeperEvent>,
-        connect_timeout: Duration,
-        endpoints: EndpointRotation,
-        single_server: SingleServerCheck,
-        log: Log,
     ) -> ServerStreams {
         ServerStreams {
-            resolve,
-            connector,
-            single_server: Arc::new(single_server),
+            endpoints: dialer.new_rotation(&mut random),
+            dialer,
+            reporter,
             random,
             keeper_events,
-            connect_timeout,
-            log,
-            endpoints,
             retry: Retry::new(),
             current: None,
             retired: None,
@@ -207,57 +165,103 @@ impl ServerStreams {
             lookups: Lookups::default(),
             round_since: None,
             standby: Standby::default(),
-            replacement: Replacement::new(),
             spread: Duration::ZERO,
             send_queue: SendQueue::default(),
             last_id: 0,
-            reached_any: false,
+            has_opened: false,
             silent_since: None,
-            failovers: Vec::new(),
         }
     }
 
-    fn endpoint_in_use(&self) -> Option<&str> {
-        self.current.as_ref().map(|stream| &*stream.endpoint)
+    pub(super) fn check_invariants(&self) {
+        let overdue = || self.attempts.iter().filter(|attempt| attempt.overdue_after.is_none());
+        for attempt in overdue() {
+            let count = overdue().filter(|other| other.target == attempt.target).count();
+            assert_eq!(count, 1, "an endpoint must have at most one overdue attempt");
+        }
+
+        let Some(stream) = &self.current else {
+            return assert!(self.send_queue.is_empty(), "operations must not outlive their stream");
+        };
+        assert!(self.dialer.cluster.is_reached(), "a stream must have a verified cluster ID");
+        assert!(
+            self.retired.as_ref().is_none_or(|retired| retired.id != stream.id),
+            "the current stream must not be retired"
+        );
+        assert!(
+            stream.leaving.is_some() || self.attempts.iter().all(|attempt| attempt.is_optional),
+            "a client that keeps its stream must dial only the leader"
+        );
+        assert!(
+            !stream.has_served || self.silent_since.is_none(),
+            "a stream that works must end the outage"
+        );
+    }
+
+    pub(super) fn current(&self) -> Option<&OpenStream> {
+        self.current.as_ref()
+    }
+
+    pub(super) fn dialer(&self) -> &Dialer {
+        &self.dialer
+    }
+
+    pub(super) fn endpoints(&self) -> &EndpointRotation {
+        &self.endpoints
+    }
+
+    pub(super) fn random(&mut self) -> &mut Random {
+        &mut self.random
+    }
+
+    pub(super) fn spread(&self) -> Duration {
+        self.spread
+    }
+
+    pub(super) fn set_spread(&mut self, spread: Duration) {
+        self.spread = spread;
+    }
+
+    pub(super) fn silent_since(&self) -> Option<Instant> {
+        self.silent_since
+    }
+
+    pub(super) fn forget_outage(&mut self) {
+        self.silent_since = None;
+    }
+
+    /// Whether any server has ever accepted this client, if only for a read.
+    pub(super) fn has_reached_cluster(&self) -> bool {
+        self.has_opened || self.dialer.cluster.is_reached()
+    }
+
+    /// Tells the reader whether the keeper relies on the cluster ID.
+    pub(super) fn share_use(&self, has_sessions: bool) {
+        let has_stream = self.current.is_some() || self.retired.is_some();
+        self.dialer.cluster.set_used_by_keeper(has_sessions || has_stream);
+    }
+
+    /// See [`Lookups::awaited_until`].
+    pub(super) fn awaited_dns_until(&self, now: Instant) -> Option<Instant> {
+        self.lookups.awaited_until(&self.dialer, now)
+    }
+
+    /// Returns the reason why each endpoint has not responded.
+    pub(super) fn endpoint_failures(&self) -> Vec<EndpointFailure> {
+        self.endpoints.report(self.current.as_ref().map(|stream| &*stream.endpoint))
     }
 
     /// The endpoint not to dial: the one in use, unless a new connection to it could help.
     fn endpoint_to_avoid(&self) -> Option<Arc<str>> {
         let stream = self.current.as_ref()?;
-        let may_help = match self.replacement.dialing_for() {
-            Some(Cause::NoNewStreams) => true,
-            // The server that is behind would often win the race against more distant servers. A
-            // sole endpoint, however, may be a load balancer.
-            Some(Cause::ServerBehind) => !self.endpoints.has_other(&stream.target.address),
-            None => false,
-        };
-        if may_help || stream.probe.is_suspect() { None } else { Some(stream.endpoint.clone()) }
-    }
-
-    /// When the client's first DNS lookups completed, or `now` if the client is still waiting
-    /// for them.
-    pub(super) fn awaited_dns_until(&self, now: Instant) -> Option<Instant> {
-        let is_waiting = !self.reached_any && self.lookups.is_first_running();
-        if is_waiting { Some(now) } else { self.lookups.first_completed_at() }
-    }
-
-    /// One endpoint's share of the connect timeout, which leaves time to try the other endpoints.
-    pub(super) fn timeout_share(&self) -> Duration {
-        self.connect_timeout / (self.endpoints.len() as u32).min(SHARES_MAX)
-    }
-
-    /// Returns the reason why each endpoint has not responded.
-    pub(super) fn endpoint_failures(&self) -> Vec<EndpointFailure> {
-        self.endpoints.report(self.endpoint_in_use())
-    }
-
-    /// Whether every server has rejected this client, and none has ever accepted it.
-    pub(super) fn is_rejected_everywhere(&self) -> bool {
-        !self.reached_any && self.endpoints.is_rejected_by_all()
+        match stream.leaving {
+            Some(Leaving::NoNewStreams | Leaving::Suspect { .. }) => None,
+            Some(Leaving::ForLeader(_) | Leaving::Draining) | None => Some(stream.endpoint.clone()),
+        }
     }
 
     /// Starts a task that sends its result to the keeper.
-    pub(super) fn spawn(
+    fn spawn(
         &self,
         work: impl Future<Output = KeeperEvent> + Send + 'static,
     ) -> AbortOnDropHandle<()> {
@@ -286,9 +290,9 @@ impl ServerStreams {
         if is_due && self.wants_standby(need) {
             let in_use = self.current.as_ref().map_or("", |stream| &*stream.endpoint);
             if let Some(target) = self.endpoints.choose_standby(in_use) {
-                let connector = self.connector.clone();
+                let connector = self.dialer.connector.clone();
                 let keeper_events = self.keeper_events.clone();
-                self.standby.dial(connector, target, self.connect_timeout, keeper_events);
+                self.standby.dial(connector, target, self.dialer.connect_timeout, keeper_events);
             }
         }
     }
@@ -322,11 +326,11 @@ impl ServerStreams {
 
     /// Whether the client is looking for a stream to replace `stream`, which is still open.
     fn should_leave(&self, stream: &OpenStream) -> bool {
-        let can_try_leader = stream.leader_to_try.is_some();
-        let is_asked_to_move =
-            stream.is_draining && self.endpoints.has_other(&stream.target.address);
-        let is_being_replaced = self.replacement.dialing_for().is_some();
-        can_try_leader || is_asked_to_move || is_being_replaced || stream.probe.is_suspect()
+        match stream.leaving {
+            None => false,
+            Some(Leaving::Draining) => self.endpoints.has_other(&stream.target.address),
+            Some(_) => true,
+        }
     }
 
     fn wants_standby(&self, need: Need) -> bool {
@@ -334,19 +338,31 @@ impl ServerStreams {
         need.sessions && self.endpoints.len() > 1 && is_served
     }
 
+    pub(super) fn on_standby_ready(&mut self, id: u64, target: ConnectTarget, conn: Conn) {
+        self.standby.on_ready(id, target, conn);
+    }
+
+    pub(super) fn on_standby_gone(&mut self, id: u64, now: Instant) {
+        self.standby.on_gone(id, now, self.spread, &mut self.random);
+    }
+
+    pub(super) fn postpone_standby(&mut self, now: Instant) {
+        self.standby.postpone(now, self.spread, &mut self.random);
+    }
+
     /// Starts connecting to the next endpoint, if one is available.
     fn start_attempt(&mut self, need: Need) {
-        let leader_to_try = self.current.as_mut().and_then(|stream| stream.leader_to_try.take());
+        let leader_to_try = self.current.as_mut().and_then(OpenStream::take_leader);
         let is_optional = leader_to_try.is_some();
         let chosen = leader_to_try.or_else(|| self.choose_endpoint());
-        self.look_up_names();
+        self.lookups.start_due(&self.dialer, &mut self.endpoints, &self.keeper_events);
         let Some(target) = chosen else { return };
 
         let standby = self.standby.take(&target);
         // If the standby connection was just taken, a replacement would be dialed right away, as
         // long as the old stream is still open. Postpone that handshake, so that it does not
         // compete with the failover.
-        self.standby.postpone(need.now, self.spread, &mut self.random);
+        self.postpone_standby(need.now);
 
         let limits = self.attempt_limits(need, standby.is_some());
         self.next_try = Some(need.now + limits.dial_next_after);
@@ -381,7 +397,7 @@ impl ServerStreams {
             dial_next_after: HEAD_START.max(idle_wait).min(overdue_after),
             overdue_after,
             before_extension: (idle_wait > HEAD_START).then_some(usual_overdue_after),
-            abort_after: self.connect_timeout.max(DIAL_LIMIT).max(idle_wait),
+            abort_after: self.dialer.connect_timeout.max(DIAL_LIMIT).max(idle_wait),
         }
     }
 
@@ -393,27 +409,11 @@ impl ServerStreams {
         standby: Option<Conn>,
         abort_after: Duration,
     ) -> AbortOnDropHandle<()> {
-        let connector = self.connector.clone();
-        let single_server = self.single_server.clone();
-        let needs_check =
-            self.endpoints.cluster.is_none() && single_server.is_needed(self.endpoints.len());
+        let dialer = self.dialer.clone();
+        let needs_check = dialer.needs_check(&self.endpoints);
         self.spawn(async move {
-            let opening = async {
-                let conn = match standby {
-                    Some(conn) => connector.refresh_token(conn, &target).await,
-                    None => connector.connect(&target).await?,
-                };
-                let accepted = if needs_check {
-                    transport::open_first(conn, &target.address, &single_server, &connector).await
-                } else {
-                    transport::open(conn).await
-                };
-                accepted.map(Box::new)
-            };
-            let result = timeout(abort_after, opening)
-                .await
-                .unwrap_or_else(|_| Err(ServerFailure::silence(abort_after)));
-            KeeperEvent::Connected { attempt: id, result }
+            let result = dialer.open(&target, standby, needs_check, abort_after).await;
+            KeeperEvent::Connected { attempt: id, result: result.map(Box::new) }
         })
     }
 
@@ -462,44 +462,10 @@ impl ServerStreams {
         self.next_try = None;
     }
 
-    /// Resolves all DNS names at the start of a round.
-    fn look_up_names(&mut self) {
-        let Some(resolve) = self.resolve.clone() else { return };
-        for name in self.endpoints.take_due_names() {
-            if self.lookups.is_running(&name) {
-                continue;
-            }
-
-            let lookup = resolve(name.clone());
-            let looked_up = name.clone();
-            let task = self.spawn(async move {
-                let found = match timeout(LOOKUP_LIMIT, lookup).await {
-                    Ok(found) => found.map_err(ServerFailure::from_transport),
-                    Err(_) => Err(ServerFailure::new("DNS lookup timed out")),
-                };
-                KeeperEvent::LookedUp { name: looked_up, found }
-            });
-            self.lookups.on_started(name, task);
-        }
-    }
-
     /// Handles the result of a DNS lookup. New addresses are tried immediately, unless an attempt
     /// is in progress.
-    pub(super) fn on_looked_up(
-        &mut self,
-        name: &str,
-        found: Result<Vec<String>, ServerFailure>,
-        need: Need,
-    ) {
-        self.lookups.on_completed(name, need.now);
-        let found = found.map(|mut addresses| {
-            // Clients should not all start with the same address.
-            let first = self.random.below(addresses.len().max(1));
-            addresses.rotate_left(first);
-            addresses
-        });
-
-        if self.endpoints.on_looked_up(name, found) {
+    pub(super) fn on_looked_up(&mut self, result: LookedUp, need: Need) {
+        if self.lookups.on_completed(result, &mut self.endpoints, &mut self.random, need.now) {
             if self.attempts.is_empty() {
                 self.next_try = None;
             }
@@ -517,9 +483,9 @@ impl ServerStreams {
             Some((remaining, attach_limit)) => {
                 attach_limit.min(remaining / (self.endpoints.untried() as u32 + 2))
             }
-            None => self.timeout_share(),
+            None => self.dialer.timeout_share(&self.endpoints),
         };
-        limit.min(self.connect_timeout).min(REDIAL_DELAY).max(ATTEMPT_MIN)
+        limit.min(self.dialer.connect_timeout).min(REDIAL_DELAY).max(ATTEMPT_MIN)
     }
 
     /// Handles the result of a connection attempt. Returns whether it opened a stream to the
@@ -538,53 +504,30 @@ impl ServerStreams {
             self.endpoints.set_dialing(&target, false);
         }
 
-        let checked = result.and_then(|accepted| self.check_cluster(&target, accepted, need));
+        let may_switch = need.lease.is_none();
+        let checked = result.and_then(|accepted| {
+            self.dialer.check_cluster(&mut self.endpoints, &target, *accepted, may_switch)
+        });
         match checked {
             Ok(accepted) => {
-                self.use_stream(target, *accepted, need.now);
+                self.use_stream(target, accepted, need.now);
                 true
             }
             Err(failure) => {
                 let endpoint = &target.address;
                 let reason = &failure.reason;
-                log!(self.log, DEBUG, [endpoint, reason], endpoint, reason, "endpoint failed");
+                log!(
+                    self.reporter.log,
+                    DEBUG,
+                    [endpoint, reason],
+                    endpoint,
+                    reason,
+                    "endpoint failed"
+                );
                 if !is_optional || self.current.is_none() {
                     self.on_attempt_failed(&target, &failure, need);
                 }
                 false
-            }
-        }
-    }
-
-    /// Rejects a stream to another cluster, unless the client has no lease and the other endpoints
-    /// confirm the change.
-    fn check_cluster(
-        &mut self,
-        target: &ConnectTarget,
-        accepted: Box<AcceptedStream>,
-        need: Need,
-    ) -> Result<Box<AcceptedStream>, ServerFailure> {
-        match self.endpoints.on_reached(target, accepted.cluster.as_deref(), need.lease.is_none()) {
-            Reached::Ours => Ok(accepted),
-            Reached::Changed { before } => {
-                let new_cluster = &accepted.cluster;
-                log!(
-                    self.log,
-                    WARN,
-                    [new_cluster],
-                    before,
-                    now = new_cluster,
-                    "all endpoints belong to another cluster; switching to that cluster"
-                );
-                Ok(accepted)
-            }
-            Reached::Foreign { reason, should_warn } => {
-                if should_warn {
-                    let endpoint = &target.address;
-                    let reason = &reason;
-                    log!(self.log, WARN, [endpoint, reason], endpoint, reason, "endpoint skipped");
-                }
-                Err(ServerFailure { cluster: accepted.cluster, ..ServerFailure::new(reason) })
             }
         }
     }
@@ -637,10 +580,10 @@ impl ServerStreams {
         let AcceptedStream { conn, leader, outbound, mut inbound, .. } = accepted;
         let id = Attachment(self.next_id());
         let endpoint = &target.address;
-        log!(self.log, DEBUG, [endpoint], endpoint, attachment = id.0, "stream opened");
+        log!(self.reporter.log, DEBUG, [endpoint], endpoint, attachment = id.0, "stream opened");
 
         let keeper_events = self.keeper_events.clone();
-        let reader = tokio::spawn(async move {
+        let receiver = tokio::spawn(async move {
             loop {
                 let result = inbound.next().await;
                 let is_end = result.is_err();
@@ -652,36 +595,34 @@ impl ServerStreams {
         });
 
         // Only the client's first stream may move to the leader.
-        let leader = if self.reached_any { None } else { leader };
+        let leader = if self.has_opened { None } else { leader };
+        let leader = leader.and_then(|leader| self.endpoints.known(&leader, &target));
+        let old_reason = self.current.as_ref().and_then(|old| old.leaving.as_ref());
+        self.dialer.cluster.set_keepers_address(&target.address);
         let stream = OpenStream {
             id,
             conn,
             endpoint: target.address.as_str().into(),
+            target,
             outbound,
             since: now,
-            is_draining: false,
             probe: Probe::new(now),
-            leader_to_try: leader.and_then(|leader| self.endpoints.known(&leader, &target)),
+            leaving: leader.map(Leaving::ForLeader),
             has_served: false,
-            target,
-            _reader: AbortOnDropHandle::new(reader),
+            is_replacement: old_reason == Some(&Leaving::NoNewStreams),
+            _receiver: AbortOnDropHandle::new(receiver),
         };
 
         self.send_queue.clear();
-        let replaced_because = self.replacement.finish();
         if let Some(old) = self.current.replace(stream) {
-            if old.is_draining {
-                self.note_failover(&old, "the server is draining");
-            } else if old.probe.is_suspect() {
-                self.note_failover(&old, "health check failed");
-            } else if let Some(reason) = replaced_because {
-                self.note_failover(&old, &reason);
+            if let Some(reason) = old.failover_reason() {
+                self.report_failover(&old, reason);
             }
             self.retired = Some(old);
         }
 
         self.abort_attempts();
-        self.reached_any = true;
+        self.has_opened = true;
     }
 
     // -------------------------------------------------------------------------------------- in use
@@ -705,10 +646,13 @@ impl ServerStreams {
     /// counts as a failed attempt, so that the client backs off instead of cycling through servers
     /// that are all draining.
     pub(super) fn on_draining(&mut self, need: Need) {
-        let Some(stream) = self.current.as_mut().filter(|stream| !stream.is_draining) else {
+        let Some(stream) = self.current.as_mut().filter(|stream| !stream.is_draining()) else {
             return;
         };
-        stream.is_draining = true;
+        stream.leaving = Some(match stream.leaving {
+            Some(Leaving::Suspect { .. }) => Leaving::Suspect { is_draining: true },
+            _ => Leaving::Draining,
+        });
         // Schedule a health check. If there is no other endpoint, only a failed check makes the
         // client redial this endpoint.
         stream.probe.on_request_sent(need.now);
@@ -721,16 +665,25 @@ impl ServerStreams {
         }
     }
 
-    /// Returns the health check state of stream `id`, if that is the current stream.
-    pub(super) fn probe_of(&mut self, id: Attachment) -> Option<&mut Probe> {
-        self.current.as_mut().filter(|stream| stream.id == id).map(|stream| &mut stream.probe)
+    /// Records that the server has responded on stream `id`. Only a health check ends a suspicion.
+    pub(super) fn on_response(&mut self, id: Attachment, now: Instant) {
+        if let Some(stream) = self.current_if(id)
+            && !stream.is_suspect()
+        {
+            stream.probe = Probe::new(now);
+        }
+    }
+
+    /// Returns the current stream, if it has this ID.
+    fn current_if(&mut self, id: Attachment) -> Option<&mut OpenStream> {
+        self.current.as_mut().filter(|stream| stream.id == id)
     }
 
     /// Sends a health check if one is due. `is_waiting` reports whether any caller is waiting for
     /// the server.
     pub(super) fn probe_if_due(&mut self, now: Instant, is_waiting: impl FnOnce() -> bool) {
         let Some(stream) = &mut self.current else { return };
-        match stream.probe.next_step(now, is_waiting) {
+        match stream.probe.next_step(now, stream.is_suspect(), is_waiting) {
             Some(ProbeStep::Send) => {
                 let id = stream.id;
                 let check = transport::check_health(stream.conn.channel.clone());
@@ -738,60 +691,67 @@ impl ServerStreams {
                     let health = timeout(DIAL_LIMIT, check).await.unwrap_or(Health::NotServing);
                     KeeperEvent::Probed { stream: id, health }
                 });
-                self.probe_of(id).expect("the stream is current").on_probe_sent(now, task);
+                self.current_if(id).expect("the stream is current").probe.on_probe_sent(now, task);
             }
             Some(ProbeStep::Suspect) => self.mark_suspect(now),
             None => {}
         }
     }
 
-    /// Handles the result of a health check.
-    pub(super) fn on_probed(&mut self, id: Attachment, health: Health, now: Instant) {
-        if !self.probe_of(id).is_some_and(|probe| probe.on_probe_completed(now)) {
+    /// Handles the result of a health check. `are_attached` is whether all sessions are attached.
+    pub(super) fn on_probed(
+        &mut self,
+        id: Attachment,
+        health: Health,
+        are_attached: bool,
+        now: Instant,
+    ) {
+        let Some(stream) = self.current_if(id) else { return };
+        if !stream.probe.on_probe_completed(now) {
             return;
         }
 
-        let is_draining = self.current.as_ref().is_some_and(|stream| stream.is_draining);
         match health {
             Health::Serving => self.mark_healthy(),
-            Health::Unknown(failure) if !is_draining => {
-                self.request_replacement(Cause::NoNewStreams, failure, now);
+            Health::Unknown(failure) if !stream.is_draining() => {
+                // A session cannot renew until its resume completes, so replacements must not keep
+                // interrupting it. The next health check fails in the same way.
+                if are_attached && stream.is_replaceable(now) {
+                    self.replace_connection(&failure, now);
+                }
             }
             Health::NotServing | Health::Unknown(_) => self.mark_suspect(now),
         }
     }
 
-    /// Asks for a new connection. The keeper decides when to call `start_replacement`.
-    pub(super) fn request_replacement(
-        &mut self,
-        cause: Cause,
-        failure: ServerFailure,
-        now: Instant,
-    ) {
-        if let Some(stream) = &self.current {
-            self.replacement.request(cause, failure, now - stream.since);
+    /// Starts looking for a connection that accepts health checks, while keeping the current stream.
+    fn replace_connection(&mut self, failure: &ServerFailure, now: Instant) {
+        let Some(stream) = &mut self.current else { return };
+        if matches!(stream.leaving, None | Some(Leaving::ForLeader(_))) {
+            stream.leaving = Some(Leaving::NoNewStreams);
+            let endpoint = &stream.target.address;
+            let reason = &failure.reason;
+            log!(
+                self.reporter.log,
+                DEBUG,
+                [endpoint, reason],
+                endpoint,
+                reason,
+                "replacing the connection"
+            );
+            self.endpoints.on_stream_lost(&stream.target, failure);
+            self.restart_search(now);
         }
-    }
-
-    /// Starts dialing the requested replacement, while keeping the current stream.
-    pub(super) fn start_replacement(&mut self, now: Instant) {
-        let Some(stream) = &self.current else { return };
-        let Some(failure) = self.replacement.start() else { return };
-
-        let endpoint = &stream.target.address;
-        let reason = &failure.reason;
-        log!(self.log, DEBUG, [endpoint, reason], endpoint, reason, "replacing the connection");
-        self.endpoints.on_stream_lost(&stream.target, failure);
-        self.restart_search(now);
     }
 
     /// Marks the current server as suspect and starts looking for another server, while keeping the
     /// current stream.
     fn mark_suspect(&mut self, now: Instant) {
         let Some(stream) = &mut self.current else { return };
-        if stream.probe.set_suspect(true) {
+        if !stream.is_suspect() {
+            stream.leaving = Some(Leaving::Suspect { is_draining: stream.is_draining() });
             let endpoint = &stream.target.address;
-            log!(self.log, DEBUG, [endpoint], endpoint, "health check failed");
+            log!(self.reporter.log, DEBUG, [endpoint], endpoint, "health check failed");
             self.endpoints
                 .on_stream_lost(&stream.target, &ServerFailure::new("health check failed"));
             self.restart_search(now);
@@ -808,7 +768,8 @@ impl ServerStreams {
     /// Marks the current server as healthy and stops looking for another server.
     pub(super) fn mark_healthy(&mut self) {
         let Some(stream) = &mut self.current else { return };
-        if stream.probe.set_suspect(false) {
+        if let Some(Leaving::Suspect { is_draining }) = stream.leaving {
+            stream.leaving = is_draining.then_some(Leaving::Draining);
             self.endpoints.on_stream_working(&stream.target);
             self.abort_attempts();
         }
@@ -826,8 +787,7 @@ impl ServerStreams {
 
         let probe = Probe::new(now);
         self.current =
-            Some(OpenStream { since: now, is_draining: false, has_served: false, probe, ..stream });
-        self.replacement.finish();
+            Some(OpenStream { since: now, leaving: None, has_served: false, probe, ..stream });
         self.abort_attempts();
         true
     }
@@ -846,6 +806,14 @@ impl ServerStreams {
         }
     }
 
+    pub(super) fn has_two_streams(&self) -> bool {
+        self.current.is_some() && self.retired.is_some()
+    }
+
+    pub(super) fn close_retired(&mut self) {
+        self.retired = None;
+    }
+
     /// Handles a closed stream. Returns whether it was the current stream.
     pub(super) fn on_stream_closed(
         &mut self,
@@ -861,20 +829,19 @@ impl ServerStreams {
         ended.is_some()
     }
 
-    /// Records a failover event, unless the stream never worked and was therefore only a
-    /// failed attempt.
-    fn note_failover(&mut self, stream: &OpenStream, reason: &str) {
+    /// Reports a failover, unless the stream never worked and was therefore only a failed attempt.
+    fn report_failover(&self, stream: &OpenStream, reason: &str) {
         if stream.has_served {
-            self.failovers.push((stream.target.name.clone(), reason.to_owned()));
+            self.reporter.failover(&stream.target.name, reason);
         }
     }
 
     fn on_stream_lost(&mut self, stream: &OpenStream, failure: &ServerFailure, need: Need) {
-        self.note_failover(stream, &failure.reason);
+        self.report_failover(stream, &failure.reason);
         self.silent_since.get_or_insert(need.now);
         let endpoint = &stream.target.address;
         let reason = &failure.reason;
-        log!(self.log, DEBUG, [endpoint, reason], endpoint, reason, "stream lost");
+        log!(self.reporter.log, DEBUG, [endpoint, reason], endpoint, reason, "stream lost");
 
         self.send_queue.clear();
         if stream.is_steady(need.now) {
@@ -898,6 +865,10 @@ impl ServerStreams {
         }
     }
 
+    pub(super) fn discard_unsent(&mut self) {
+        self.send_queue.clear();
+    }
+
     /// Sends as many messages as the stream currently has room for.
     pub(super) fn flush(&mut self, now: Instant) {
         let Some(stream) = &mut self.current else { return };
@@ -906,7 +877,7 @@ impl ServerStreams {
         }
 
         while !self.send_queue.is_empty()
-            // A closed stream is ignored here, because its reader task reports the failure.
+            // A closed stream is ignored here, because its receiver task reports the failure.
             && let Ok(permit) = stream.outbound.try_reserve()
             && let Some(message) = self.send_queue.message()
         {

@@ -17,7 +17,10 @@
 //! - Only hints from configured endpoints are followed. A round does not track other servers, so
 //!   two of them that pointed to each other would be retried forever, without backoff.
 
+use std::sync::Arc;
+
 use crate::error::{EndpointFailure, Error, ServerFailure};
+use crate::net::cluster::KnownCluster;
 use crate::system::environment::{ConnectTarget, is_missed};
 
 const REPLACED_HINT: &str =
@@ -34,7 +37,7 @@ pub(crate) struct EndpointRotation {
     next_standby: usize,
     /// The leader hint from an endpoint that failed.
     hint: Option<ConnectTarget>,
-    pub cluster: Option<String>,
+    cluster: Arc<KnownCluster>,
 }
 
 #[derive(Debug)]
@@ -80,6 +83,7 @@ impl EndpointRotation {
         addresses: Vec<String>,
         mut names: Vec<String>,
         start: usize,
+        cluster: Arc<KnownCluster>,
     ) -> EndpointRotation {
         if !names.is_empty() {
             let first = start % names.len();
@@ -97,7 +101,7 @@ impl EndpointRotation {
             next: start,
             next_standby: start,
             hint: None,
-            cluster: None,
+            cluster,
         }
     }
 
@@ -185,6 +189,7 @@ impl EndpointRotation {
             }
         };
         of_name.failure = None;
+        self.cluster.set_addresses(name, &addresses);
 
         self.known
             .retain(|known| known.target.name != name || addresses.contains(&known.target.address));
@@ -198,6 +203,17 @@ impl EndpointRotation {
             }
         }
         self.known.len() > before
+    }
+
+    /// Takes the addresses that the client's other rotation has resolved, so that the keeper and the
+    /// reader do not both wait for a slow or failed DNS server.
+    fn adopt_addresses(&mut self) {
+        let names: Vec<String> = self.names.iter().map(|name| name.name.clone()).collect();
+        for name in names {
+            if let Some(addresses) = self.cluster.addresses_of(&name) {
+                self.on_looked_up(&name, Ok(addresses));
+            }
+        }
     }
 
     /// Returns the next endpoint to connect to, and marks it as tried. `avoid` is the endpoint that
@@ -216,6 +232,9 @@ impl EndpointRotation {
             return Some(target);
         }
 
+        if self.known.is_empty() {
+            self.adopt_addresses();
+        }
         if !self.has_untried(avoid) {
             self.begin_round();
         }
@@ -277,7 +296,7 @@ impl EndpointRotation {
 
         let target = match self.find(leader) {
             Some(known) if known.is_untried() => known.target.clone(),
-            None if self.cluster.is_some() => ConnectTarget::named(leader),
+            None if self.cluster.is_reached() => ConnectTarget::named(leader),
             _ => return,
         };
         if avoid != Some(target.address.as_str()) {
@@ -293,21 +312,17 @@ impl EndpointRotation {
         cluster: Option<&str>,
         is_free: bool,
     ) -> Reached {
-        let reason = match (cluster, &self.cluster) {
-            (Some(cluster), None) => {
-                self.cluster = Some(cluster.to_owned());
-                return Reached::Ours;
-            }
-            (Some(cluster), Some(ours)) if cluster == ours => return Reached::Ours,
-            (Some(cluster), Some(ours)) => {
+        let reason = match cluster.map(|cluster| (cluster, self.cluster.pin(cluster))) {
+            Some((cluster, ours)) if cluster == ours => return Reached::Ours,
+            Some((cluster, ours)) => {
                 if is_free && self.others_agree(target, cluster) {
-                    let before = self.cluster.replace(cluster.to_owned());
+                    self.cluster.replace_id(cluster);
                     self.known.iter_mut().for_each(|known| known.warned = false);
-                    return Reached::Changed { before: before.unwrap_or_default() };
+                    return Reached::Changed { before: ours };
                 }
                 format!("belongs to cluster {cluster}, not to {ours}; skipped ({REPLACED_HINT})")
             }
-            (None, _) => "not a RaftLock server (no cluster ID); skipped".to_owned(),
+            None => "not a RaftLock server (no cluster ID); skipped".to_owned(),
         };
 
         let known = self.at(target);
@@ -388,6 +403,11 @@ impl EndpointRotation {
             && self.names.iter().all(|name| name.failure.is_none())
     }
 
+    /// Whether every endpoint has rejected this client, and no server has ever accepted it.
+    pub(crate) fn is_never_accepted(&self) -> bool {
+        !self.cluster.is_reached() && self.is_rejected_by_all()
+    }
+
     /// Returns the reason why each endpoint has not responded.
     pub(crate) fn report(&self, in_use: Option<&str>) -> Vec<EndpointFailure> {
         let known = self.known.iter().map(|known| EndpointFailure {
@@ -435,7 +455,13 @@ mod tests {
     use super::*;
 
     fn endpoints(addresses: &[&str]) -> EndpointRotation {
-        EndpointRotation::new(addresses.iter().map(|&a| a.to_owned()).collect(), Vec::new(), 0)
+        let addresses = addresses.iter().map(|&a| a.to_owned()).collect();
+        EndpointRotation::new(addresses, Vec::new(), 0, Arc::default())
+    }
+
+    fn names(names: &[&str]) -> EndpointRotation {
+        let names = names.iter().map(|&name| name.to_owned()).collect();
+        EndpointRotation::new(Vec::new(), names, 0, Arc::default())
     }
 
     fn next(endpoints: &mut EndpointRotation) -> String {
@@ -574,7 +600,7 @@ mod tests {
             "the endpoint is not configured"
         );
         assert!(switches(&b, "C2", true));
-        assert_eq!(e.cluster.as_deref(), Some("C2"));
+        assert!(e.cluster.has_id("C2"));
     }
 
     #[test]
@@ -607,7 +633,7 @@ mod tests {
         assert!(!switches(&["a", "b", "c"], &[named("b", "C2"), named("c", "C1")]));
         assert!(!switches(&["a", "b"], &[]), "b has not been tried yet");
 
-        let mut e = EndpointRotation::new(Vec::new(), vec!["localhost:1".into()], 0);
+        let mut e = names(&["localhost:1"]);
         e.on_looked_up("localhost:1", Ok(vec!["[::1]:1".into(), "127.0.0.1:1".into()]));
         let [v6, v4] = ["[::1]:1", "127.0.0.1:1"]
             .map(|address| e.find(address).expect("known").target.clone());
@@ -621,7 +647,7 @@ mod tests {
 
     #[test]
     fn each_address_of_a_name_is_an_endpoint() {
-        let mut e = EndpointRotation::new(Vec::new(), vec!["n:1".into(), "m:1".into()], 0);
+        let mut e = names(&["n:1", "m:1"]);
         assert_eq!(e.choose(None, None), None);
         assert_eq!(e.report(None).len(), 2);
         assert_eq!(e.take_due_names(), ["n:1", "m:1"]);

@@ -3,11 +3,8 @@
 //!
 //! This layer contains no policy. Retries and timeouts are up to the caller.
 
-use std::convert::Infallible;
 use std::future::ready;
 use std::io;
-use std::pin::Pin;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
@@ -16,11 +13,10 @@ use raftlock_proto::v1::watch_request::What;
 use raftlock_proto::{
     CLUSTER_ID_KEY, LEADER_KEY, NO_SINGLE_SERVER_KEY, SESSION_RESPONSE_BYTES_MAX, reason, v1,
 };
-use tokio::io::{AsyncRead, ReadBuf, ReadHalf};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::CancellationToken;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
@@ -35,6 +31,7 @@ use crate::error::{CallFailure, ServerFailure, innermost_text, is_transport_erro
 use crate::info::{
     FencingToken, Holder, LockInfo, LockPage, LockSummary, Mode, Revocation, Waiter,
 };
+use crate::net::greeting::{self, GreetedReads};
 use crate::net::single_server::SingleServerCheck;
 use crate::net::tls;
 use crate::net::wire::{self, ServerEvent};
@@ -51,9 +48,6 @@ const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// channel fills up, and further operations wait in the `SendQueue` (`wire.rs`).
 const OUTBOUND_MESSAGES: usize = 4;
 
-/// How many of a server's first bytes are kept: enough for the first line of a text protocol.
-const GREETING_BYTES: usize = 60;
-
 /// A connection to one endpoint.
 #[derive(Clone, Debug)]
 pub(crate) struct Conn {
@@ -62,6 +56,8 @@ pub(crate) struct Conn {
     bare: Channel,
     /// Canceled when the connection closes.
     pub closed: CancellationToken,
+    /// How many concurrent HTTP/2 streams the server or proxy allows, if it has a limit.
+    pub streams_max: Option<u32>,
 }
 
 impl Conn {
@@ -89,11 +85,15 @@ pub(crate) struct Inbound(tonic::Streaming<v1::SessionResponse>);
 /// Opens connections.
 #[derive(Clone)]
 pub(crate) struct Connector {
-    pub dial: Dial,
-    pub auth_token: Option<AuthToken>,
+    dial: Dial,
+    auth_token: Option<AuthToken>,
 }
 
 impl Connector {
+    pub(crate) fn new(environment: &ClientEnvironment) -> Connector {
+        Connector { dial: environment.dial.clone(), auth_token: environment.auth_token.clone() }
+    }
+
     pub(crate) async fn connect(&self, target: &ConnectTarget) -> Result<Conn, ServerFailure> {
         let authorization = Authorization::new(self.auth_token.as_ref(), &target.address).await;
         let authorization = authorization.map_err(ServerFailure::from_connecting)?;
@@ -101,12 +101,14 @@ impl Connector {
         let connection =
             (self.dial)(target.clone()).await.map_err(ServerFailure::from_connecting)?;
         let greeted = greet(connection, &target.name, PING_INTERVAL, PING_TIMEOUT).await;
-        let (channel, closed) = greeted.map_err(ServerFailure::from_connecting)?;
+        let Greeted { channel, closed, streams_max } =
+            greeted.map_err(ServerFailure::from_connecting)?;
 
         Ok(Conn {
             channel: InterceptedService::new(channel.clone(), authorization),
             bare: channel,
             closed,
+            streams_max,
         })
     }
 
@@ -166,36 +168,42 @@ pub async fn channel(
     ping: Duration,
 ) -> io::Result<ServerChannel> {
     let authorization = Authorization::new(token, &target.address).await?;
-    let (channel, _) = greet(connection, &target.name, ping, ping).await?;
-    Ok(InterceptedService::new(channel, authorization))
+    let greeted = greet(connection, &target.name, ping, ping).await?;
+    Ok(InterceptedService::new(greeted.channel, authorization))
 }
 
 /// The flow-control window that all HTTP/2 streams of a connection share. Watch messages that the
 /// application has not read count against it. It is the protocol's maximum, so that they cannot
-/// fill it and block the responses to renewals.
+/// fill it and block the responses to other calls.
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 
-/// Starts HTTP/2 and waits for the *greeting*: the first bytes from the remote end. No call is sent
-/// before the greeting. So if this fails or hangs, nothing was executed, and the caller can safely
-/// try another server. The returned cancellation token fires when the connection closes.
+/// A new HTTP/2 connection. See [`Conn`] for the fields.
+struct Greeted {
+    channel: Channel,
+    closed: CancellationToken,
+    streams_max: Option<u32>,
+}
+
+/// Starts HTTP/2 and waits for the remote end's greeting (`greeting.rs`). No call is sent before
+/// the greeting. So if this fails or hangs, nothing was executed, and the caller can safely try
+/// another server.
 async fn greet(
     connection: Connection,
     name: &str,
     ping_interval: Duration,
     ping_timeout: Duration,
-) -> io::Result<(Channel, CancellationToken)> {
-    let failed = |error: tonic::transport::Error| io::Error::other(innermost_text(&error));
+) -> io::Result<Greeted> {
+    let failed = |error: &tonic::transport::Error| io::Error::other(innermost_text(error));
     let endpoint = Endpoint::from_shared(format!("http://{name}"))
-        .map_err(failed)?
+        .map_err(|error| failed(&error))?
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .http2_keep_alive_interval(ping_interval)
         .keep_alive_timeout(ping_timeout)
         .keep_alive_while_idle(true);
 
     let closed = CancellationToken::new();
-    let (greeted, greeting) = oneshot::channel();
     let (reads, writes) = tokio::io::split(connection);
-    let reads = GreetedReads { reads, greeting: Some(greeted), _ends: closed.clone().drop_guard() };
+    let (reads, received) = GreetedReads::new(reads, closed.clone().drop_guard());
     let mut connection = Some(TokioIo::new(tokio::io::join(reads, writes)));
 
     // tonic calls the connector again after the connection closes. That call fails, so tonic never
@@ -206,81 +214,18 @@ async fn greet(
     });
     let channel = endpoint.connect_with_connector(connector).await;
 
-    match greeting.await {
-        Ok(Ok(greeting)) => check_greeting(&greeting)?,
+    let first_bytes = match (received.await, &channel) {
         // In TLS 1.3, the server checks the client's certificate after the client's handshake
         // completes, so a rejection appears here.
-        Ok(Err(error)) => return Err(tls::in_words(error)),
+        (Ok(first_bytes), _) => first_bytes.map_err(tls::in_words)?,
         // The connection was dropped before anything was read.
-        Err(_) if channel.is_ok() => check_greeting(&[])?,
-        // Creating the channel failed, and that error is returned below.
-        Err(_) => {}
-    }
-    Ok((channel.map_err(failed)?, closed))
-}
+        (Err(_), Ok(_)) => Vec::new(),
+        (Err(_), Err(error)) => return Err(failed(error)),
+    };
+    greeting::check(&first_bytes)?;
 
-/// A reader that reports its first bytes or its first error. An empty greeting means that the
-/// remote end closed the connection.
-struct GreetedReads {
-    reads: ReadHalf<Connection>,
-    greeting: Option<oneshot::Sender<io::Result<Vec<u8>>>>,
-    /// Signals, when dropped, that the connection has closed.
-    _ends: DropGuard,
-}
-
-impl AsyncRead for GreetedReads {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let before = buf.filled().len();
-        let read = match std::task::ready!(Pin::new(&mut self.reads).poll_read(cx, buf)) {
-            // The connection closed without a TLS `close_notify`. Treat that as EOF, because HTTP/2
-            // detects truncation itself.
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
-            read => read,
-        };
-
-        let Some(greeting) = self.greeting.take() else { return Poll::Ready(read) };
-        // The receiver may be gone.
-        let _ = match read {
-            Ok(()) => {
-                let received = &buf.filled()[before..];
-                greeting.send(Ok(received[..received.len().min(GREETING_BYTES)].to_vec()))
-            }
-            Err(error) => greeting.send(Err(error)),
-        };
-        Poll::Ready(Ok(()))
-    }
-}
-
-/// Fails with a description of the remote end unless it speaks HTTP/2. An HTTP/2 server starts with
-/// a SETTINGS frame (RFC 9113, 3.4). A frame begins with a three-byte length, and SETTINGS frames
-/// are short, so the first byte is 0.
-fn check_greeting(greeting: &[u8]) -> io::Result<()> {
-    /// Content type of a TLS alert (RFC 8446, 5.1).
-    const TLS_ALERT: u8 = 21;
-
-    match greeting.first() {
-        None => Err(io::Error::other(
-            "connection closed immediately; this may be a load balancer with no healthy server",
-        )),
-        Some(0) => Ok(()),
-        Some(&TLS_ALERT) => {
-            let text = "the server requires TLS, but this client has no certificate directory";
-            Err(io::Error::new(io::ErrorKind::InvalidData, text))
-        }
-        Some(_) => {
-            let text = String::from_utf8_lossy(greeting);
-            let line = text.lines().next().unwrap_or_default();
-            let what = match line.starts_with("HTTP/1") {
-                true => "reached a web server or a proxy without HTTP/2 (use a TCP or gRPC proxy)",
-                false => "not a RaftLock server",
-            };
-            Err(io::Error::other(format!("{what}: received {line:?}")))
-        }
-    }
+    let streams_max = greeting::streams_max(&first_bytes);
+    Ok(Greeted { channel: channel.map_err(|error| failed(&error))?, closed, streams_max })
 }
 
 /// Sends a gRPC health check, which needs no permission and no commit. Returns `false` if the
@@ -354,9 +299,7 @@ pub fn cluster_in<T>(response: &Result<Response<T>, Status>) -> Option<String> {
 
 /// Asks a server for its cluster ID, on a new connection.
 pub async fn cluster_at(environment: &ClientEnvironment, target: ConnectTarget) -> Option<String> {
-    let connector =
-        Connector { dial: environment.dial.clone(), auth_token: environment.auth_token.clone() };
-    connector.cluster_at(target).await
+    Connector::new(environment).cluster_at(target).await
 }
 
 async fn open_with(conn: Conn, metadata: MetadataMap) -> Result<AcceptedStream, ServerFailure> {
@@ -399,14 +342,6 @@ pub(crate) enum Query {
     Lock { name: String, token: Option<FencingToken> },
     Page { prefix: String, size: u32, from: String },
     Revoke { name: String, token: FencingToken, by: String, reason: String },
-    // Has no single response. Lock states are sent to `states` until an error occurs.
-    Watch { what: What, states: mpsc::Sender<WatchedStates> },
-}
-
-impl Query {
-    pub(crate) fn is_watch(&self) -> bool {
-        matches!(self, Query::Watch { .. })
-    }
 }
 
 /// One watch message: the states of some of the watched locks at one point in time.
@@ -430,34 +365,42 @@ pub(crate) enum QueryResponse {
 /// 5 seconds.
 const WATCH_SILENCE_MAX: Duration = Duration::from_secs(15);
 
-/// Forwards watch messages to `states` until an error occurs. If the receiver is slow, HTTP/2 flow
-/// control slows the server down.
-async fn watch(
-    mut client: RaftLockClient<ServerChannel>,
-    cluster: &str,
-    what: What,
-    states: &mpsc::Sender<WatchedStates>,
-) -> Result<Infallible, CallFailure> {
-    let silence = |_| CallFailure::Again(ServerFailure::silence(WATCH_SILENCE_MAX));
-    let asked = client.watch(v1::WatchRequest { what: Some(what) });
-    let response = timeout(WATCH_SILENCE_MAX, asked)
-        .await
-        .map_err(silence)?
-        .map_err(CallFailure::from_status)?;
-    check_cluster(response.metadata(), cluster)?;
+/// An open watch. If its messages are read slowly, HTTP/2 flow control slows the server down.
+pub(crate) struct WatchStream {
+    messages: tonic::Streaming<v1::WatchResponse>,
+    begins: bool,
+}
 
-    let mut messages = response.into_inner();
-    let mut begins = true;
-    loop {
-        let message = timeout(WATCH_SILENCE_MAX, messages.message()).await.map_err(silence)?;
+impl WatchStream {
+    /// A response from another cluster counts as a failure.
+    pub(crate) async fn open(
+        conn: &Conn,
+        cluster: &str,
+        what: What,
+    ) -> Result<WatchStream, CallFailure> {
+        let mut client = conn.client();
+        let response = unless_silent(client.watch(v1::WatchRequest { what: Some(what) })).await?;
+        check_cluster(response.metadata(), cluster)?;
+        Ok(WatchStream { messages: response.into_inner(), begins: true })
+    }
+
+    /// The next message. The end of the stream is returned as a failure.
+    pub(crate) async fn next(&mut self) -> Result<WatchedStates, CallFailure> {
         let ended = || CallFailure::Again(ServerFailure::new("the server closed the watch stream"));
-        let message = message.map_err(CallFailure::from_open_watch)?.ok_or_else(ended)?;
+        let message = unless_silent(self.messages.message()).await?.ok_or_else(ended)?;
 
-        let locks = message.locks.into_iter().map(lock_info).collect();
-        // An error means that the watch was dropped, in which case this task is about to
-        // be aborted.
-        let _ = states.send(WatchedStates { begins, locks, complete: message.complete }).await;
-        begins = false;
+        Ok(WatchedStates {
+            begins: std::mem::take(&mut self.begins),
+            locks: message.locks.into_iter().map(lock_info).collect(),
+            complete: message.complete,
+        })
+    }
+}
+
+async fn unless_silent<T>(next: impl Future<Output = Result<T, Status>>) -> Result<T, CallFailure> {
+    match timeout(WATCH_SILENCE_MAX, next).await {
+        Ok(result) => result.map_err(CallFailure::from_status),
+        Err(_) => Err(CallFailure::Again(ServerFailure::silence(WATCH_SILENCE_MAX))),
     }
 }
 
@@ -472,8 +415,8 @@ fn check_cluster(metadata: &MetadataMap, cluster: &str) -> Result<(), CallFailur
 
 /// Executes a query. A response from another cluster counts as a failure.
 pub(crate) async fn read(
-    conn: Conn,
-    cluster: String,
+    conn: &Conn,
+    cluster: &str,
     query: Query,
 ) -> Result<QueryResponse, CallFailure> {
     let mut client = conn.client();
@@ -515,10 +458,9 @@ pub(crate) async fn read(
             let (metadata, message, _) = response.map_err(CallFailure::from_status)?.into_parts();
             (metadata, QueryResponse::Revoked(millis(message.ends_in_ms)))
         }
-        Query::Watch { what, states } => match watch(client, &cluster, what, &states).await? {},
     };
 
-    check_cluster(&metadata, &cluster)?;
+    check_cluster(&metadata, cluster)?;
     Ok(response)
 }
 
@@ -578,30 +520,4 @@ fn mode(mode: v1::Mode, permits: u32, capacity: u32) -> Mode {
 
 fn millis(ms: i64) -> Duration {
     Duration::from_millis(u64::try_from(ms).unwrap_or(0))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn other_protocols_are_identified_by_their_first_bytes() {
-        assert!(check_greeting(&[0, 0, 18, 4, 0, 0, 0, 0, 0]).is_ok());
-        assert!(check_greeting(&[0]).is_ok(), "a single byte is enough");
-        let error_for = |greeting: &[u8]| check_greeting(greeting).unwrap_err().to_string();
-        assert!(
-            error_for(b"SSH-2.0-OpenSSH_9.2\r\n").ends_with(r#"received "SSH-2.0-OpenSSH_9.2""#)
-        );
-        assert!(
-            error_for(b"HTTP/1.1 400 Bad Request\r\nServer: x")
-                .ends_with(r#"received "HTTP/1.1 400 Bad Request""#)
-        );
-        assert!(error_for(b"HTTP/1.1 400 Bad Request\r\n").contains("a proxy without HTTP/2"));
-        assert!(error_for(b"").contains("load balancer"));
-        assert!(
-            error_for(b"\x1b[2J").ends_with(r#"received "\u{1b}[2J""#),
-            "control characters are escaped"
-        );
-        assert!(error_for(&[21, 3, 1, 0, 2, 2, 70]).contains("TLS"));
-    }
 }

@@ -117,6 +117,10 @@ pub const HEAD_START: Duration = Duration::from_millis(250);
 /// two regions.
 pub const PROBE_DELAY: Duration = Duration::from_millis(500);
 
+/// The interval between health checks of a silent server while the client is only waiting in a
+/// lock's queue or watching a lock.
+pub(crate) const WAITING_PROBE_DELAY: Duration = Duration::from_secs(1);
+
 /// Time limit for a DNS lookup. It is generous, because a resolver with default settings spends 5 s
 /// on each name server that is down, and does so again for each search domain.
 pub const LOOKUP_LIMIT: Duration = Duration::from_secs(30);

@@ -90,3 +90,22 @@ async fn a_failed_lookup_is_reported_and_retried_until_the_name_resolves() {
     stream.granted(1, 1, 5).await;
     drop(waiting.await.unwrap().unwrap());
 }
+
+#[tokio::test(start_paused = true)]
+async fn reads_and_locks_share_the_addresses_that_either_has_resolved() {
+    for reads_first in [true, false] {
+        let net = Net::default();
+        net.server("good").serve_sessions(&table::Table::default());
+        let addresses = Addresses::new(Mutex::new(vec!["good"]));
+        let client = client(&net, &addresses, 1);
+
+        for reads in [reads_first, !reads_first] {
+            if reads {
+                client.get("k").await.unwrap();
+            } else {
+                assert!(client.lock("k").try_acquire().await.unwrap().is_some());
+            }
+            addresses.lock().unwrap().clear();
+        }
+    }
+}

@@ -829,17 +829,17 @@ async fn the_client_moves_to_the_leader_only_when_it_first_connects() {
     a.follow("b:1");
     b.follow("a:1");
     let client = net.client("a:1,b:1");
-    client.get("anything").await.unwrap();
-    let (mut of_a, mut of_b) = (a.stream().await, b.stream().await);
-    let is_b_used = tokio::time::timeout(s(0.1), of_a.ends()).await.is_ok();
-    let (mut first, used, mut stream) = match is_b_used {
-        true => (a, b, of_b),
-        false => {
-            of_b.ends().await;
-            (b, a, of_a)
-        }
+    client.wait_for_server().await.unwrap();
+    let (_to_follower, mut first, mut used) = tokio::select! {
+        stream = a.stream() => (stream, a, b),
+        stream = b.stream() => (stream, b, a),
     };
-    let guard = stream.grant(&client, "k", s(9.0), 5).await;
+    let locking = tokio::spawn(client.lock("k").ttl(s(9.0)).into_future());
+    let mut stream = used.stream().await;
+    stream.open(1).await;
+    stream.acquire().await;
+    stream.granted(1, 1, 5).await;
+    let guard = locking.await.unwrap().unwrap();
     // After a failover, the new server still reports the failed server as the leader, but the
     // client does not move back.
     used.set(State::Down);
@@ -861,8 +861,8 @@ async fn the_client_stays_on_a_follower_if_the_leader_is_unreachable_or_not_conf
         b.set(State::Down);
         let client = net.client("a:1,b:1");
         let mut stream = open_stream(&mut a, &client).await;
-        b.set(State::Up);
         let guard = stream.grant(&client, "k", s(9.0), 5).await;
+        b.set(State::Up);
         assert!(stream.is_quiet_for(s(1.0)).await, "{leader}");
         assert!(guard.is_held());
         assert!(!a.has_stream() && !b.has_stream(), "{leader}");

@@ -1,11 +1,13 @@
-//! Tests the replacement of a connection that carries sessions, but no longer serves reads.
+//! Tests the replacement of connections: behind a proxy that retires them, and on a server that
+//! cannot serve a read or a watch. No read or watch moves a session.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
-use raftlock::environment::Connection;
-use raftlock::{Client, ErrorKind, EventFilter, EventReceiver, LockEvent};
+use raftlock::environment::{ConnectTarget, Connection};
+use raftlock::{Client, ErrorKind, EventFilter, EventReceiver, LockGuard};
 use raftlock_harness::http_proxy::HttpProxy;
-use raftlock_proto::reason::{NO_LEADER, NOT_SERVING, TOO_MANY_WATCHES};
+use raftlock_proto::reason::{LIMIT_REACHED, NO_LEADER, NOT_SERVING, TOO_MANY_WATCHES};
+use raftlock_proto::v1::session_event::Event;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
@@ -70,12 +72,7 @@ impl Setup {
 
     /// The reasons of the failovers since the last call.
     async fn failovers(&mut self) -> Vec<String> {
-        let events = taken(&mut self.events).await.into_iter();
-        let reason = |event| match event {
-            LockEvent::Failover { reason, .. } => Some(reason),
-            _ => None,
-        };
-        events.filter_map(reason).collect()
+        failovers(&mut self.events).await
     }
 }
 
@@ -137,19 +134,21 @@ async fn goaway_is_not_reported_as_a_failed_health_check() {
 
 /// nginx sends GOAWAY after every 1,000 requests.
 #[tokio::test(start_paused = true)]
-async fn a_connection_that_served_reads_is_replaced_once_a_second() {
-    let setup = Setup::new("a:1");
-    let _guard = setup.client.lock("held").await.unwrap();
-    setup.make_steady_grants();
+async fn frequent_goaways_delay_no_read_and_restart_a_watch_at_most_once_a_second() {
+    let mut setup = Setup::new("a:1");
+    let _watch = setup.client.watch("k");
+    let mut streams = vec![setup.next_watch().await];
 
-    let began = Instant::now();
-    for _ in 0..10 {
+    for _ in 0..50 {
         setup.proxy.reload();
         settle().await;
+        let began = Instant::now();
         setup.client.get("k").await.unwrap();
+        assert!(began.elapsed() < s(0.01), "{:?}", began.elapsed());
+        streams.extend(timeout(s(0.2), setup.next_watch()).await);
     }
-    assert!((s(9.9)..s(10.5)).contains(&began.elapsed()), "{:?}", began.elapsed());
-    assert_eq!(setup.proxy.connections(), 11);
+    assert!((5..=11).contains(&streams.len()), "{} streams", streams.len());
+    assert_eq!(setup.failovers().await, [""; 0]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -165,13 +164,25 @@ async fn a_proxy_that_fails_every_read_costs_few_connections_and_no_lock() {
         for _ in 0..12 {
             assert_eq!(setup.client.get("k").await.unwrap_err().kind(), ErrorKind::Unavailable);
         }
-        // The first connection, and new ones after 1, 3, 7, 15, 23, 31, 39, 47 and 55 s.
-        assert_eq!(setup.proxy.connections(), 10);
+        // The backoff grows to 2 s.
+        assert!(setup.proxy.connections() < 50, "{}", setup.proxy.connections());
         assert!(guard.is_held());
 
         setup.proxy.reset_later_streams(false);
         setup.client.get("k").await.unwrap();
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_proxy_that_fails_every_health_check_rarely_moves_the_sessions() {
+    let setup = Setup::new("a:1");
+    setup.proxy.reset_later_streams(true);
+    let guard = setup.client.lock("k").ttl(s(3.0)).await.unwrap();
+    let _waiter = tokio::spawn(setup.client.lock("k").into_future());
+
+    sleep(s(60.0)).await;
+    assert!((5..=9).contains(&setup.proxy.connections()), "{}", setup.proxy.connections());
+    assert!(guard.is_held());
 }
 
 /// With slow disks, each replacement would otherwise interrupt the resume that renews the lease.
@@ -186,32 +197,29 @@ async fn a_replacement_waits_for_the_sessions_to_resume() {
     first.granted(1, acquire.ticket, 5).await;
     let _guard = locking.await.unwrap().unwrap();
 
+    // The resume's health checks fail after GOAWAY.
     sleep(s(2.0)).await;
     setup.proxy.reload();
-    settle().await;
-    setup.client.get("k").await.unwrap();
-    let mut second = server.stream().await;
-
-    setup.proxy.reload();
-    settle().await;
-    let _watch = setup.client.watch("k");
+    first.send(Event::Moved(Default::default())).await;
     assert!(timeout(s(1.5), server.stream()).await.is_err());
-    second.resumed(1, &[(acquire.ticket, 5)], &[]).await;
-    timeout(s(0.1), server.stream()).await.expect("the connection is replaced now");
+
+    first.resumed(1, &[(acquire.ticket, 5)], &[]).await;
+    let _waiter = tokio::spawn(setup.client.lock("held").ttl(s(60.0)).into_future());
+    timeout(s(0.6), server.stream()).await.expect("the connection is replaced now");
 }
 
 #[tokio::test(start_paused = true)]
 async fn timeouts_and_other_statuses_move_no_session() {
-    let mut setup = Setup::new("a:1");
-    let _guard = setup.client.lock("held").await.unwrap();
-    setup.make_steady_grants();
-    sleep(s(2.0)).await;
+    let mut setup = Setup::scripted("a:1");
+    let mut stream = open_stream(&mut setup.servers[0], &setup.client).await;
+    let guard = stream.grant(&setup.client, "held", s(9.0), 5).await;
+    // Only renewals arrive on the session stream, and it stays open.
+    let undisturbed = tokio::spawn(async move { stream.op().await });
 
     let responses = setup.servers[0].responses.clone();
     responses.lock().unwrap().read_delay = s(60.0);
     assert_eq!(setup.client.get("k").await.unwrap_err().kind(), ErrorKind::Unavailable);
 
-    // A server that is behind for only one attempt may have had a brief disk stall.
     let full = unavailable(TOO_MANY_WATCHES, "too many watches");
     let no_leader = unavailable(NO_LEADER, "no leader");
     let errors = [full.clone(), full, behind(), no_leader.clone(), no_leader, behind()];
@@ -222,7 +230,7 @@ async fn timeouts_and_other_statuses_move_no_session() {
     setup.next_watch().await;
 
     sleep(s(10.0)).await;
-    assert_eq!(setup.proxy.connections(), 1);
+    assert!(guard.is_held() && !undisturbed.is_finished());
 }
 
 #[tokio::test(start_paused = true)]
@@ -240,7 +248,8 @@ async fn a_watch_leaves_a_server_that_is_behind_even_if_the_others_are_slow_to_c
         setup.servers[stuck].responses.lock().unwrap().watch_errors = vec![behind(); 100].into();
         states.send(Err(behind())).await.unwrap();
         let ended = Instant::now();
-        assert_eq!(setup.next_watch().await.0, other);
+        let (server, _resumed) = setup.next_watch().await;
+        assert_eq!(server, other);
         assert!(ended.elapsed() < s(1.0), "{:?}", ended.elapsed());
 
         assert_eq!(
@@ -252,14 +261,76 @@ async fn a_watch_leaves_a_server_that_is_behind_even_if_the_others_are_slow_to_c
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_that_fails_to_open_twice_on_a_server_that_is_behind_moves_the_sessions() {
-    let mut setup = Setup::new("a:1");
-    let guard = setup.client.lock("held").await.unwrap();
+async fn a_new_watch_moves_other_watches_only_if_it_finds_the_server_behind_twice() {
+    for (failures, connections) in [(1, 1), (2, 2)] {
+        let mut setup = Setup::new("a:1");
+        let _first = setup.client.watch("first");
+        let _stream = setup.next_watch().await;
+        sleep(s(2.0)).await;
+
+        setup.servers[0].responses.lock().unwrap().watch_errors = vec![behind(); failures].into();
+        let _second = setup.client.watch("second");
+        sleep(s(1.0)).await;
+        assert_eq!(setup.proxy.connections(), connections);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_that_a_full_server_rejects_opens_on_another_and_moves_no_other_watch() {
+    let mut setup = Setup::new("a:1,b:1");
+    let _first = setup.client.watch("first");
+    let (full, (_, states)) = setup.next_watch().await;
+
+    let errors = vec![unavailable(TOO_MANY_WATCHES, "too many watches"); 100];
+    setup.servers[full].responses.lock().unwrap().watch_errors = errors.into();
+    let _second = setup.client.watch("second");
+    let (server, _stream) = timeout(s(0.1), setup.next_watch()).await.unwrap();
+    assert_eq!(server, 1 - full);
+
+    sleep(s(5.0)).await;
+    assert!(!states.is_closed());
+    assert_eq!(setup.failovers().await, [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_that_every_server_rejects_opens_few_connections() {
+    for (reason, connections) in [(TOO_MANY_WATCHES, 3), (LIMIT_REACHED, 1)] {
+        let mut setup = Setup::new("a:1");
+        let errors = vec![unavailable(reason, "too many watches"); 30];
+        setup.servers[0].responses.lock().unwrap().watch_errors = errors.into();
+        let _watch = setup.client.watch("k");
+
+        setup.next_watch().await;
+        assert_eq!(setup.proxy.connections(), connections);
+        assert_eq!(setup.failovers().await, [""; 0]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn behind_one_load_balancer_a_client_with_many_locks_leaves_a_stale_server() {
+    let net = Net::default();
+    let (mut stale, mut healthy) = (net.server("a:1"), net.server("b:1"));
+    let table = Table::default();
+    stale.serve_sessions(&table);
+    healthy.serve_sessions(&table);
+
+    let backend = Arc::new(Mutex::new("a:1"));
+    let (mut environment, _) = net.environment();
+    let (dial, chosen) = (environment.dial.clone(), backend.clone());
+    environment.dial = Arc::new(move |_| dial(ConnectTarget::named(&chosen.lock().unwrap())));
+    let client = net.builder("balancer:1").environment(environment).lazy().unwrap();
+
+    let mut guards = Vec::new();
+    for number in 0..20 {
+        guards.push(client.lock(format!("held/{number}")).await.unwrap());
+    }
+    let _watch = client.watch("k");
+    let (_, states) = stale.watch().await;
     sleep(s(2.0)).await;
 
-    setup.servers[0].responses.lock().unwrap().watch_errors = vec![behind(); 2].into();
-    let _watch = setup.client.watch("k");
-    setup.next_watch().await;
-    assert_eq!(setup.proxy.connections(), 2);
-    assert!(guard.is_held());
+    *backend.lock().unwrap() = "b:1";
+    stale.responses.lock().unwrap().watch_errors = vec![behind(); 100].into();
+    states.send(Err(behind())).await.unwrap();
+    timeout(s(0.2), healthy.watch()).await.expect("the watch moves");
+    assert!(guards.iter().all(LockGuard::is_held));
 }

@@ -34,8 +34,8 @@ async fn holder_with(ttl: f64, second_state: State) -> Holder {
     let client = net.client("a:1,b:1");
     let mut stream = open_stream(&mut first, &client).await;
     second.set(second_state);
-    stream.send(Event::Spread(v1::ReconnectSpread { spread_ms: 10_000 })).await;
     let guard = stream.grant(&client, "k", s(ttl), 5).await;
+    stream.send(Event::Spread(v1::ReconnectSpread { spread_ms: 10_000 })).await;
     settle().await;
     Holder { net, first, second, client, stream, guard }
 }

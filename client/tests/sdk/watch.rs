@@ -90,8 +90,10 @@ async fn a_rejected_watch_returns_the_error() {
 #[tokio::test(start_paused = true)]
 async fn a_watch_that_missed_changes_restarts_without_affecting_other_watches() {
     let (net, mut server, client) = pair().await;
-    let _watches = [client.watch("a"), client.watch("b")];
-    let ((_, first), (_, second)) = (server.watch().await, server.watch().await);
+    let _a = client.watch("a");
+    let (_, first) = server.watch().await;
+    let _b = client.watch("b");
+    let (_, second) = server.watch().await;
     first.send(Err(Status::aborted("changes were left out"))).await.unwrap();
     let (asked, _first) = server.watch().await;
     assert_eq!(asked.what, Some(What::ResourceId("a".to_owned())));

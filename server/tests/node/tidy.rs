@@ -209,7 +209,7 @@ fn each_sdk_layer_uses_only_lower_layers() {
     let api = "stub locker builder client watch lock guard sigterm enclosing";
     assert_layers(
         "client/src",
-        &format!("{api} keeper events session net error info schedule system"),
+        &format!("{api} keeper reader events session net error info schedule system"),
     );
 }
 

@@ -125,6 +125,15 @@ impl Net {
     }
 
     pub fn server_of(&self, address: &str, cluster: &str) -> Node {
+        self.add_server(address, cluster, None)
+    }
+
+    /// Adds a server that allows this many HTTP/2 streams per connection, as a proxy does.
+    pub fn server_with_streams(&self, address: &str, streams_max: u32) -> Node {
+        self.add_server(address, CLUSTER, Some(streams_max))
+    }
+
+    fn add_server(&self, address: &str, cluster: &str, streams_max: Option<u32>) -> Node {
         let (streams, opened) = mpsc::unbounded_channel();
         let (rejection, leader) = (Arc::default(), Arc::default());
         let (watches, watched) = mpsc::unbounded_channel();
@@ -137,7 +146,7 @@ impl Net {
             leader: Arc::clone(&leader),
             responses: responses.clone(),
         };
-        let health = serve(service, self.listen(address));
+        let health = serve(service, streams_max, self.listen(address));
         Node {
             net: self.clone(),
             address: address.into(),
@@ -192,10 +201,12 @@ impl Net {
 
 fn serve(
     service: impl RaftLock,
+    streams_max: Option<u32>,
     accepted: mpsc::UnboundedReceiver<Result<DuplexStream, io::Error>>,
 ) -> Health {
     let health = Health::default();
-    let server = tonic::transport::Server::builder().add_service(RaftLockServer::new(service));
+    let mut server = tonic::transport::Server::builder().max_concurrent_streams(streams_max);
+    let server = server.add_service(RaftLockServer::new(service));
     let server = server.add_service(HealthServer::new(health.clone()));
     tokio::spawn(server.serve_with_incoming(UnboundedReceiverStream::new(accepted)));
     health
@@ -613,15 +624,24 @@ pub async fn pair() -> (Net, Node, Client) {
     (net, server, client)
 }
 
-/// Makes the client open a stream, and returns it. Uses a read, so that no session is created.
+/// Makes the client open a stream, and returns it. No session is created.
 pub async fn open_stream(server: &mut Node, client: &Client) -> Script {
     let asking = {
         let client = client.clone();
-        tokio::spawn(async move { client.get("anything").await })
+        tokio::spawn(async move { client.wait_for_server().await })
     };
     let stream = server.stream().await;
     asking.await.unwrap().unwrap();
     stream
+}
+
+/// The reasons of the failovers that the client has reported since the last call.
+pub async fn failovers(events: &mut EventReceiver) -> Vec<String> {
+    let reason = |event| match event {
+        LockEvent::Failover { reason, .. } => Some(reason),
+        _ => None,
+    };
+    taken(events).await.into_iter().filter_map(reason).collect()
 }
 
 /// Collects the current thread's log messages of level INFO and above.

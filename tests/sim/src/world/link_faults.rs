@@ -10,6 +10,7 @@ use std::task::{Context, Poll};
 
 use raftlock_server::net::Connection;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Instant;
 
 use super::lock;
 
@@ -25,6 +26,8 @@ pub(crate) struct LinkFaults {
     pub(crate) small_mtu_out: Mutex<BTreeSet<String>>,
     /// The servers whose links drop the large packets that they receive.
     pub(crate) small_mtu_in: Mutex<BTreeSet<String>>,
+    /// Whether simultaneous writes to a connection count as one packet.
+    pub(crate) merges_writes: AtomicBool,
     connections: Mutex<Vec<Weak<DialedLink>>>,
 }
 
@@ -59,7 +62,7 @@ impl LinkFaults {
             return Err(io::Error::other("the handshake failed"));
         }
         lock(&self.connections).push(Arc::downgrade(&link));
-        Ok(Box::new(FaultyStream { stream, link, faults: self.clone() }))
+        Ok(Box::new(FaultyStream { stream, link, faults: self.clone(), last_packet: None }))
     }
 
     /// The open connections, oldest first.
@@ -73,6 +76,22 @@ struct FaultyStream {
     stream: Connection,
     link: Arc<DialedLink>,
     faults: Arc<LinkFaults>,
+    /// When the last packet was sent, and its size.
+    last_packet: Option<(Instant, usize)>,
+}
+
+impl FaultyStream {
+    /// Records a write, and returns the size of the packet that carries it.
+    fn add_to_packet(&mut self, bytes: usize) -> usize {
+        let now = Instant::now();
+        let merges_writes = self.faults.merges_writes.load(Ordering::Relaxed);
+        let size = match self.last_packet {
+            Some((sent, size)) if merges_writes && sent == now => size + bytes,
+            _ => bytes,
+        };
+        self.last_packet = Some((now, size));
+        size
+    }
 }
 
 impl AsyncRead for FaultyStream {
@@ -94,9 +113,11 @@ impl AsyncWrite for FaultyStream {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        let packet_bytes = self.add_to_packet(bytes.len());
+
         // TCP delivers nothing that follows a segment which is always lost.
         let ([from, to], faults) = (&self.link.ends, &self.faults);
-        if bytes.len() > SMALL_BYTES_MAX
+        if packet_bytes > SMALL_BYTES_MAX
             && (lock(&faults.small_mtu_out).contains(from)
                 || lock(&faults.small_mtu_in).contains(to))
         {

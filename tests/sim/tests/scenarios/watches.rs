@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use futures_util::future::try_join_all;
 use raftlock::{Client, EventFilter, EventReceiver, LockEvent, LockGuard};
 use raftlock_harness::raw::lock;
 use raftlock_proto::v1::WatchRequest;
@@ -93,6 +94,7 @@ async fn client_on(cluster: &Cluster, follower: Server, other: Server) -> (Clien
     let client = builder.lazy().expect("valid settings");
 
     cluster.block_connections(other);
+    client.wait_for_server().await.expect("a stream");
     client.get("k").await.expect("a response");
     cluster.allow_connections(other);
     (client, events)
@@ -225,7 +227,7 @@ fn assert_locks_survive_on_the_stuck_server(fault: Fault, count: usize) {
         let [leader, follower, _] = connected(cluster).await;
         let client = cluster.client_of("watcher", &[follower]);
         let acquires = (0..count).map(|number| client.lock(format!("held/{number}")).into_future());
-        let held = futures_util::future::try_join_all(acquires).await.expect("granted");
+        let held = try_join_all(acquires).await.expect("granted");
         let mut watch = client.watch("k");
         assert!(watch.next().await.expect("the first state").is_free());
 
@@ -241,13 +243,34 @@ fn a_client_that_lists_only_the_stuck_server_keeps_its_lock() {
 }
 
 #[test]
-fn a_client_that_lists_only_a_server_with_a_wrong_mtu_keeps_a_few_locks() {
-    assert_locks_survive_on_the_stuck_server(Fault::Mtu, 16);
-}
-
-#[test]
 fn a_client_that_lists_only_a_server_with_a_wrong_mtu_keeps_many_locks() {
     assert_locks_survive_on_the_stuck_server(Fault::Mtu, 300);
+}
+
+/// The follower ends all watches at the same time. If the clients then moved their sessions, the
+/// resumes would fill a large packet on the follower's one connection to the leader, and block it.
+#[test]
+fn dozens_of_watching_clients_keep_their_locks_on_a_follower_with_a_wrong_mtu() {
+    const CLIENTS: u32 = 60;
+    const TTL: Duration = Duration::from_secs(10);
+    scenario(async |cluster| {
+        let [leader, follower, _] = connected(cluster).await;
+        let mut held = Vec::new();
+        for number in 0..CLIENTS {
+            let client = cluster.client_of("watcher", &[follower]);
+            let acquire = |lock| client.lock(format!("{number}/{lock}")).ttl(TTL).into_future();
+            held.extend(try_join_all((0..15).map(acquire)).await.expect("granted"));
+            let mut watch = client.watch("k");
+            spawn_local(async move { while watch.next().await.is_ok() {} });
+            // Spreads the renewals, which then stay small.
+            sleep(TTL / 3 / CLIENTS).await;
+        }
+
+        cluster.merge_writes();
+        let _guard = Fault::Mtu.inject(cluster, leader, follower).await;
+        sleep(2 * TTL).await;
+        assert_eq!(held.iter().filter(|guard| !guard.is_held()).count(), 0, "locks were lost");
+    });
 }
 
 /// The first leader has never heard from a leader, and its successor last heard from one before its

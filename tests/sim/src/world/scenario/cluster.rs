@@ -289,6 +289,11 @@ impl Cluster {
         lock(&self.network.link_faults.small_mtu_in).insert(server.to_owned());
     }
 
+    /// Merges simultaneous writes into one packet, as TCP does in a burst.
+    pub fn merge_writes(&self) {
+        self.network.link_faults.merges_writes.store(true, Ordering::Relaxed);
+    }
+
     /// Stops dropping large packets. A connection that has lost one stays silent.
     pub fn restore_mtu(&self) {
         lock(&self.network.link_faults.small_mtu_out).clear();
