@@ -203,7 +203,7 @@ fn sdk_watches_leave_a_follower_with_a_wrong_mtu() {
 }
 
 #[test]
-fn a_new_watch_leaves_a_stuck_follower_even_if_its_client_has_a_session() {
+fn a_new_watch_leaves_a_stuck_follower_after_one_attempt() {
     scenario(async |cluster| {
         let [leader, follower, other] = connected(cluster).await;
         let (client, _) = client_on(cluster, follower, other).await;
@@ -216,7 +216,7 @@ fn a_new_watch_leaves_a_stuck_follower_even_if_its_client_has_a_session() {
             state.expect("a state").holder().map(|holder| holder.token),
             Some(guard.token())
         );
-        assert_elapsed(opened, 4_000..5_000);
+        assert_elapsed(opened, 2_000..3_000);
         assert!(held.is_held());
     });
 }
