@@ -10,6 +10,7 @@ mod connection;
 mod monitor;
 mod pool;
 mod search;
+mod task;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -66,7 +67,7 @@ impl Reader {
     pub(crate) fn start(&mut self, call: ReaderCall) {
         while self.tasks.try_join_next().is_some() {}
         if self.tasks.is_empty() {
-            self.tasks.spawn(self.pool.clone().run());
+            self.tasks.spawn(task::run(self.pool.clone()));
         }
 
         let pool = self.pool.clone();

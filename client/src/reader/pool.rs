@@ -1,25 +1,22 @@
 //! The reader's connections. There is normally one, but a proxy may allow fewer streams on it than
 //! the client has watches.
 //!
-//! The pool's task opens a connection whenever something waits for one: a call that has no
-//! connection, or the monitor of a connection that the client is leaving.
+//! The pool's task (`task.rs`) opens a connection whenever something waits for one: a call that has
+//! no connection, or the monitor of a connection that the client is leaving.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
 use tokio::sync::{Notify, mpsc, watch};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::connection::{Call, CallKind, Cause, Connection, Leaving};
-use super::monitor::monitor;
 use super::search::{Attempt, Search};
 use crate::error::{Error, ServerFailure, Unavailable};
 use crate::events::report::Reporter;
 use crate::net::dialer::Dialer;
+use crate::net::lookups::LookedUp;
 use crate::net::retry::Retry;
 use crate::net::transport::AcceptedStream;
 use crate::system::environment::{HEAD_START, Random};
@@ -43,7 +40,7 @@ pub(super) struct Pool {
     /// notified if all servers reject the client.
     opened: watch::Sender<u64>,
     /// Wakes the pool's task.
-    wake: Notify,
+    pub wake: Notify,
 }
 
 struct State {
@@ -219,43 +216,28 @@ impl Pool {
         opened
     }
 
-    // ------------------------------------------------------------------------------ the pool's task
+    // -------------------------------------------------------------------------- for the pool's task
 
-    /// Runs the connection attempts, the DNS lookups and the monitors. Never returns.
-    pub(super) async fn run(self: Arc<Self>) {
-        let (lookups, mut looked_up) = mpsc::channel(1);
-        let mut attempts = FuturesUnordered::new();
-        let mut monitors = JoinSet::new();
+    /// Whether anything is waiting for a new connection.
+    pub(super) fn is_searching(&self) -> bool {
+        self.state().is_requested && self.opened.receiver_count() > 0
+    }
 
-        loop {
-            let next_try = self.state().search.next_try();
-            let is_wanted = || self.state().is_requested && self.opened.receiver_count() > 0;
-            tokio::select! {
-                biased;
-                Some(result) = looked_up.recv() => self.state().search.on_looked_up(result),
-                Some((attempt, result)) = attempts.next() => {
-                    let Some((connection, leader)) = self.on_attempt_completed(attempt, result) else {
-                        continue;
-                    };
-                    attempts.clear();
-                    attempts.extend(leader.map(Attempt::run));
-                    monitors.spawn(monitor(self.clone(), connection));
-                }
-                Some(_) = monitors.join_next() => {}
-                () = self.wake.notified() => {}
-                () = until(next_try), if is_wanted() => {
-                    if is_wanted() {
-                        let attempt = self.state().search.next_attempt(&lookups);
-                        attempts.extend(attempt.map(Attempt::run));
-                    }
-                }
-            }
-        }
+    pub(super) fn next_try(&self) -> Option<Instant> {
+        self.state().search.next_try()
+    }
+
+    pub(super) fn next_attempt(&self, lookups: &mpsc::Sender<LookedUp>) -> Option<Attempt> {
+        self.state().search.next_attempt(lookups)
+    }
+
+    pub(super) fn on_looked_up(&self, result: LookedUp) {
+        self.state().search.on_looked_up(result);
     }
 
     /// Adds the connection, if the attempt has opened one. Also returns an attempt to move to the
     /// leader, if that is due.
-    fn on_attempt_completed(
+    pub(super) fn on_attempt_completed(
         &self,
         attempt: Attempt,
         result: Result<AcceptedStream, ServerFailure>,
@@ -295,15 +277,5 @@ impl Pool {
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// Sleeps until `deadline`, or forever if there is none.
-async fn until(deadline: Option<Instant>) {
-    match deadline {
-        // The timer would round a past deadline up to its next millisecond.
-        Some(deadline) if deadline <= Instant::now() => {}
-        Some(deadline) => sleep_until(deadline).await,
-        None => std::future::pending().await,
     }
 }
