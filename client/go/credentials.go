@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"sync"
 	"time"
@@ -132,7 +133,7 @@ func (f *tlsFolder) read() (*tls.Config, error) {
 		} else if err != nil {
 			return nil, err
 		}
-		files[name] = bytes.TrimPrefix(content, []byte(byteOrderMark))
+		files[name] = alignPEM(content)
 	}
 	config := &tls.Config{
 		RootCAs:    x509.NewCertPool(),
@@ -167,6 +168,21 @@ func (f *tlsFolder) read() (*tls.Config, error) {
 	return config, nil
 }
 
+var (
+	pemEndMarker = regexp.MustCompile(`-----END [^-\n]*-----`)
+	pemIndent    = regexp.MustCompile(`(?m)^[ \t\x{FEFF}]+`)
+	pemListStart = regexp.MustCompile(`(?m)^-----BEGIN X509 CRL`)
+)
+
+// alignPEM moves every block to the start of a line, unless it is commented out. pem.Decode would
+// silently skip a block that is indented, or that `cat` has put after the previous block's end
+// marker or a byte order mark.
+func alignPEM(content []byte) []byte {
+	separated := pemEndMarker.ReplaceAll(content, []byte("$0\n"))
+	// The result must not be nil, which stands for a missing file.
+	return append(pemIndent.ReplaceAll(separated, nil), '\n')
+}
+
 type revocationLists []*x509.RevocationList
 
 func parseRevocationLists(content []byte) (lists revocationLists, _ error) {
@@ -181,7 +197,7 @@ func parseRevocationLists(content []byte) (lists revocationLists, _ error) {
 		lists = append(lists, list)
 	}
 	// pem.Decode skips corrupt blocks, which would silently drop their revocations.
-	if len(lists) == 0 || len(lists) != bytes.Count(content, []byte("-----BEGIN X509 CRL")) {
+	if len(lists) == 0 || len(lists) != len(pemListStart.FindAll(content, -1)) {
 		return nil, errors.New("expected one or more complete PEM revocation lists")
 	}
 	return lists, nil

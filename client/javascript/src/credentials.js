@@ -126,7 +126,7 @@ function contextFromFiles(folder, needed) {
     // Node reads only the first revocation list in a PEM string, so the lists are passed
     // separately.
     const crl = lists
-      ?.split(/(?=-----BEGIN )/)
+      ?.split(/^(?=-----BEGIN )/m)
       .filter((item) => item.startsWith("-----BEGIN X509 CRL"));
     demand(crl?.length !== 0, "crl.pem contains no PEM revocation list");
     return checkedContext({ ca, cert, key, crl }, names);
@@ -164,12 +164,14 @@ function checkedContext({ ca, cert, key, crl }, [caLabel, certLabel, keyLabel]) 
 }
 
 /**
- * Trims whitespace and any byte order mark. The result is never empty, because Node treats an empty
- * string as an absent option.
+ * Moves every block to the start of a line, unless it is commented out. OpenSSL would silently skip
+ * a block that is indented, or that `cat` has put after the previous block's end marker or a byte
+ * order mark. The result is never empty, because Node treats an empty string as an absent option.
  * @param {string} pem
  */
 function tidy(pem) {
-  return `${pem.trim()}\n`;
+  const lines = pem.replaceAll(/-----END [^-\n]*-----/g, "$&\n").split("\n");
+  return lines.map((line) => `${line.trim()}\n`).join("");
 }
 
 /**

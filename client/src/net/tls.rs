@@ -10,6 +10,7 @@
 //! Only TLS 1.3 is supported. Session resumption is disabled, because a resumed session would skip
 //! certificate verification after `ca.crt` changes. Not part of the stable API.
 
+mod pem;
 pub(crate) mod settings;
 
 use std::fmt::Display;
@@ -22,7 +23,6 @@ use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::client::{Resumption, WebPkiServerVerifier};
 use tokio_rustls::rustls::crypto::{CryptoProvider, aws_lc_rs};
-use tokio_rustls::rustls::pki_types::pem::{self, PemObject};
 use tokio_rustls::rustls::pki_types::{
     CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName, UnixTime,
 };
@@ -48,9 +48,6 @@ const READ_LIMIT: Duration = Duration::from_secs(1);
 
 const MISSING: &str = "file not found";
 
-/// U+FEFF in UTF-8.
-const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
-
 /// A certificate chain and its private key.
 pub type TlsIdentity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
@@ -72,10 +69,7 @@ impl TlsFiles {
         let read = |name: &str| match crate::system::small_file::read(&directory.join(name)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(wrong(name, error)),
-            // Windows editors prepend a byte order mark, which would hide the first PEM block.
-            Ok(pem) => {
-                Ok(Some(pem.strip_prefix(BYTE_ORDER_MARK).map(<[u8]>::to_vec).unwrap_or(pem)))
-            }
+            Ok(pem) => Ok(Some(pem)),
         };
 
         Ok(TlsFiles {
@@ -107,6 +101,11 @@ impl TlsFiles {
         }
     }
 
+    /// The certificates in `ca.crt`.
+    pub fn authorities(&self) -> io::Result<Vec<CertificateDer<'static>>> {
+        pem::blocks("ca.crt", &self.ca)
+    }
+
     fn roots(&self) -> io::Result<Arc<RootCertStore>> {
         let mut roots = RootCertStore::empty();
         if !self.system_roots.is_empty() {
@@ -114,7 +113,7 @@ impl TlsFiles {
             return Ok(Arc::new(roots));
         }
 
-        for ca in items("ca.crt", &self.ca)? {
+        for ca in self.authorities()? {
             roots.add(ca).map_err(|error| wrong("ca.crt", error))?;
         }
         Ok(Arc::new(roots))
@@ -123,7 +122,7 @@ impl TlsFiles {
     /// Parses the CRLs. A `crl.pem` without any CRL is an error, because it would silently
     /// revoke nothing.
     fn revocation_lists(&self) -> io::Result<Vec<CertificateRevocationListDer<'static>>> {
-        self.revoked.as_ref().map_or(Ok(Vec::new()), |pem| items("crl.pem", pem))
+        self.revoked.as_ref().map_or(Ok(Vec::new()), |lists| pem::blocks("crl.pem", lists))
     }
 
     /// Returns a verifier for server certificates.
@@ -155,15 +154,14 @@ impl TlsFiles {
                 // Both encrypted key formats (PKCS #8 and legacy PEM) have this word in their first
                 // or second line.
                 let has_password = key.windows(9).any(|word| word == b"ENCRYPTED");
-                let key =
-                    PrivateKeyDer::from_pem_slice(key).map_err(|error| match has_password {
-                        true => wrong(
-                            "tls.key",
-                            "key is encrypted; decrypt it with `openssl pkey -in tls.key`",
-                        ),
-                        false => unreadable("tls.key", &error),
-                    })?;
-                Ok(Some((items("tls.crt", chain)?, key)))
+                let mut keys = pem::blocks("tls.key", key).map_err(|error| match has_password {
+                    true => wrong(
+                        "tls.key",
+                        "key is encrypted; decrypt it with `openssl pkey -in tls.key`",
+                    ),
+                    false => error,
+                })?;
+                Ok(Some((pem::blocks("tls.crt", chain)?, keys.swap_remove(0))))
             }
         }
     }
@@ -203,29 +201,11 @@ impl TlsFiles {
 pub fn is_signed_by(certificate: &str, ca: &str) -> io::Result<bool> {
     let files =
         TlsFiles { ca: ca.into(), system_roots: Vec::new(), chain: None, key: None, revoked: None };
-    let chain: Vec<CertificateDer<'static>> = items("tls.crt", certificate.as_bytes())?;
+    let chain: Vec<CertificateDer<'static>> = pem::blocks("tls.crt", certificate.as_bytes())?;
     Ok(files
         .client_verifier(true)?
         .verify_client_cert(&chain[0], &chain[1..], UnixTime::now())
         .is_ok())
-}
-
-/// Parses all PEM blocks of type `T`, skipping other types. Fails if there are none.
-fn items<T: PemObject>(file: &str, pem: &[u8]) -> io::Result<Vec<T>> {
-    let items: Result<Vec<T>, _> = T::pem_slice_iter(pem).collect();
-    let items = items.map_err(|error| unreadable(file, &error))?;
-    if items.is_empty() {
-        return Err(unreadable(file, &pem::Error::NoItemsFound));
-    }
-    Ok(items)
-}
-
-/// Describes a PEM parse error without its original message, which may quote the private key.
-fn unreadable(file: &str, error: &pem::Error) -> io::Error {
-    match error {
-        pem::Error::NoItemsFound => wrong(file, "no PEM block of the expected type found"),
-        _ => wrong(file, "malformed PEM: the file is truncated or has lost its line breaks"),
-    }
 }
 
 /// The crypto provider. Every configuration sets it explicitly, because the application may have

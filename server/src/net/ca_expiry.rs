@@ -2,21 +2,18 @@
 //! trusted CA, so the servers would keep working afterward. But OpenSSL and Go check it, and so
 //! most clients and Prometheus would be locked out.
 
-use std::path::Path;
-
 use raftlock::tls;
 use tokio_rustls::rustls::client::danger::ServerCertVerifier;
-use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use webpki::{EndEntityCert, KeyUsage};
 
 use super::client_certificates::expiry;
 
-/// The expiry, in Unix time, of the CA in `directory` that has signed `chain`. During a rotation,
+/// The expiry, in Unix time, of the CA in `cas` that has signed `chain`. During a rotation,
 /// `ca.crt` has other CAs too, which do not count. If a CA was renewed with the same key, its last
 /// certificate counts.
 pub fn ca_expiry(
-    directory: &Path,
+    cas: &[CertificateDer<'_>],
     chain: &[CertificateDer<'_>],
     verifier: &dyn ServerCertVerifier,
     name: &ServerName<'_>,
@@ -41,13 +38,10 @@ pub fn ca_expiry(
         })
     };
 
-    let pem = raftlock::small_file::read(&directory.join("ca.crt")).ok()?;
-    let cas =
-        CertificateDer::pem_slice_iter(pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&pem))
-            .flatten();
     // The verifier checks the validity period before it notices that this is not a server's
     // certificate.
-    cas.filter(has_signed)
-        .filter_map(|ca| expiry(|at| verifier.verify_server_cert(&ca, &[], name, &[], at)))
+    cas.iter()
+        .filter(|ca| has_signed(ca))
+        .filter_map(|ca| expiry(|at| verifier.verify_server_cert(ca, &[], name, &[], at)))
         .max()
 }

@@ -7,7 +7,6 @@
 
 use std::fmt;
 use std::io;
-use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -109,14 +108,12 @@ impl NodeTls {
                     .to_owned(),
         })?;
 
-        let path = directory.clone();
         let expected = peer_name.clone();
         let has_tokens = config.auth.is_some();
         let seen = Arc::<SeenCertificates>::default();
         let recorded = seen.clone();
-        let load = move |files: &TlsFiles| {
-            NodeTlsConfigs::new(&path, files, &expected, has_tokens, &recorded)
-        };
+        let load =
+            move |files: &TlsFiles| NodeTlsConfigs::new(files, &expected, has_tokens, &recorded);
         let validate = load.clone();
         let start_check =
             StartCheck::new(directory.clone(), Box::new(move |files| validate(files).map(drop)));
@@ -331,7 +328,6 @@ impl NodeTlsConfigs {
     /// Fails if other servers would reject this server's certificate. If `has_tokens` is set,
     /// clients may present an auth token instead of a certificate.
     fn new(
-        directory: &Path,
         files: &TlsFiles,
         peer_name: &ServerName<'_>,
         has_tokens: bool,
@@ -352,7 +348,7 @@ impl NodeTlsConfigs {
         let chain_end = client_certificates::expiry(|at| {
             servers.verify_server_cert(own, intermediates, peer_name, &[], at)
         });
-        let ca_end = ca_expiry(directory, &chain, &*servers, peer_name);
+        let ca_end = ca_expiry(&files.authorities()?, &chain, &*servers, peer_name);
         let certificate_end = [chain_end, ca_end].into_iter().flatten().min();
 
         let as_client = clients.verify_client_cert(own, intermediates, now);

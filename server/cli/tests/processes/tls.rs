@@ -53,13 +53,13 @@ async fn a_cluster_with_tls_serves_and_survives_a_leader_crash() {
 }
 
 /// A CA for certificates that `raftlock cert` would not issue, such as expired ones.
-struct TestCa {
-    pem: String,
+pub struct TestCa {
+    pub pem: String,
     issuer: Issuer<'static, KeyPair>,
 }
 
 impl TestCa {
-    fn new(name: &str) -> TestCa {
+    pub fn new(name: &str) -> TestCa {
         TestCa::expiring(name, 4096)
     }
 
@@ -76,7 +76,7 @@ impl TestCa {
 
     /// Returns a certificate and its key. It is valid for both servers and clients, unless `change`
     /// alters that.
-    fn certify(&self, change: impl FnOnce(&mut CertificateParams)) -> (String, String) {
+    pub fn certify(&self, change: impl FnOnce(&mut CertificateParams)) -> (String, String) {
         let names = ["localhost", "127.0.0.1", "peer.raftlock.raftlock"].map(str::to_owned);
         let mut params = CertificateParams::new(names).expect("valid names");
         params.extended_key_usages =
@@ -87,14 +87,15 @@ impl TestCa {
         (certificate.pem(), key.serialize_pem())
     }
 
-    fn revocation_list(&self, serial: SerialNumber) -> String {
+    /// Returns a CRL from the start of `year`.
+    pub fn revocation_list(&self, serial: u64, year: i32) -> String {
         let list = CertificateRevocationListParams {
-            this_update: date_time_ymd(2020, 1, 1),
+            this_update: date_time_ymd(year, 1, 1),
             next_update: date_time_ymd(2100, 1, 1),
             crl_number: SerialNumber::from(1),
             issuing_distribution_point: None,
             revoked_certs: vec![RevokedCertParams {
-                serial_number: serial,
+                serial_number: SerialNumber::from(serial),
                 revocation_time: date_time_ymd(2020, 1, 1),
                 reason_code: None,
                 invalidity_date: None,
@@ -105,7 +106,7 @@ impl TestCa {
     }
 }
 
-fn cert_dir(of: &Path, name: &str, ca: &str, (certificate, key): &(String, String)) -> PathBuf {
+pub fn cert_dir(of: &Path, name: &str, ca: &str, (certificate, key): &(String, String)) -> PathBuf {
     let dir = of.join(name);
     fs::create_dir_all(&dir).expect("a directory");
     for (file, content) in [("ca.crt", ca), ("tls.crt", certificate), ("tls.key", key)] {
@@ -175,8 +176,7 @@ async fn clients_and_servers_reject_each_invalid_certificate_with_a_specific_err
     let good = ca.certify(|_| {});
     let revoked = ca.certify(|params| params.serial_number = Some(SerialNumber::from(7)));
     let server_tls = cert_dir(dir.path(), "node", &ca.pem, &good);
-    fs::write(server_tls.join("crl.pem"), ca.revocation_list(SerialNumber::from(7)))
-        .expect("written");
+    fs::write(server_tls.join("crl.pem"), ca.revocation_list(7, 2020)).expect("written");
     let server = Server::with_tls(&server_tls);
     assert_eq!(try_certificate(&server.address, &ca.pem, &good).await, "accepted");
 
@@ -404,6 +404,35 @@ async fn the_expiry_time_of_a_client_certificate_is_reported() {
     let metric = "raftlock_principal_tls_not_after_timestamp_seconds{principal=";
     let page = cluster.get(0, "/metrics").await.1;
     assert_eq!(page.lines().filter(|line| line.starts_with(metric)).count(), 1, "{page}");
+}
+
+/// Ways to join two PEM files, after which the second block does not begin a line.
+pub fn joins(first: &str, second: &str) -> [String; 3] {
+    let indented: String = second.lines().map(|line| format!("  {line}\n")).collect();
+    [
+        format!("{}{second}", first.trim_end()),
+        format!("{first}\u{feff}{second}"),
+        format!("{first}{indented}"),
+    ]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_uses_every_block_of_joined_pem_files() {
+    let (old, new) = (TestCa::new("old"), TestCa::new("new"));
+    let client = new.certify(|_| {});
+    let revoked = new.certify(|params| params.serial_number = Some(SerialNumber::from(7)));
+    let lists = joins(&old.revocation_list(6, 2020), &new.revocation_list(7, 2020));
+
+    for (cas, lists) in joins(&old.pem, &new.pem).into_iter().zip(lists) {
+        let dir = tempfile::tempdir().expect("a directory");
+        let server_tls = cert_dir(dir.path(), "node", &cas, &old.certify(|_| {}));
+        fs::write(server_tls.join("crl.pem"), lists).expect("written");
+        let server = Server::with_tls(&server_tls);
+
+        assert_eq!(try_certificate(&server.address, &old.pem, &client).await, "accepted");
+        let alert = try_certificate(&server.address, &old.pem, &revoked).await;
+        assert!(alert.contains("CertificateRevoked"), "{alert}");
+    }
 }
 
 #[tokio::test]

@@ -7,6 +7,7 @@
 
 pub mod driver;
 
+mod certificates;
 mod contract;
 mod endpoints;
 mod events;

@@ -44,8 +44,13 @@ import javax.net.ssl.X509TrustManager;
  * application's SSLContext.
  */
 final class Tls {
+    /** A block at the start of a line. Any other text before it comments it out. */
     private static final Pattern PEM =
-            Pattern.compile("-----BEGIN ([A-Z0-9 ]+)-----([^-]*)-----END \\1-----");
+            Pattern.compile(
+                    "(?m)^[ \\t\\uFEFF]*-----BEGIN ([A-Z0-9 ]+)-----([^-]*)-----END \\1-----");
+
+    /** `cat` puts the next block on the same line if a file lacks its final newline. */
+    private static final Pattern PEM_END_MARKER = Pattern.compile("-----END [A-Z0-9 ]+-----");
 
     /** The kind of a subject alternative name (RFC 5280, 4.2.1.6). */
     private static final Integer DNS_NAME = 2;
@@ -230,7 +235,7 @@ final class Tls {
             throw new IOException("file is missing");
         }
         var bytes = new ByteArrayOutputStream();
-        PEM.matcher(files.get(file))
+        PEM.matcher(PEM_END_MARKER.matcher(files.get(file)).replaceAll("$0\n"))
                 .results()
                 .filter(item -> item.group(1).endsWith(kind))
                 .forEach(item -> bytes.writeBytes(Base64.getMimeDecoder().decode(item.group(2))));
