@@ -11,6 +11,7 @@
 //! certificate verification after `ca.crt` changes. Not part of the stable API.
 
 mod pem;
+mod revocation;
 pub(crate) mod settings;
 
 use std::fmt::Display;
@@ -122,7 +123,10 @@ impl TlsFiles {
     /// Parses the CRLs. A `crl.pem` without any CRL is an error, because it would silently
     /// revoke nothing.
     fn revocation_lists(&self) -> io::Result<Vec<CertificateRevocationListDer<'static>>> {
-        self.revoked.as_ref().map_or(Ok(Vec::new()), |lists| pem::blocks("crl.pem", lists))
+        let Some(revoked) = &self.revoked else { return Ok(Vec::new()) };
+        let mut lists = pem::blocks("crl.pem", revoked)?;
+        revocation::sort_newest_first(&mut lists);
+        Ok(lists)
     }
 
     /// Returns a verifier for server certificates.

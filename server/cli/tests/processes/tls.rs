@@ -435,6 +435,23 @@ async fn a_server_uses_every_block_of_joined_pem_files() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_uses_the_newest_revocation_list_wherever_it_is_in_the_file() {
+    let ca = TestCa::new("ours");
+    let revoked = ca.certify(|params| params.serial_number = Some(SerialNumber::from(7)));
+    let (old, new) = (ca.revocation_list(60_000, 2020), ca.revocation_list(7, 2021));
+
+    for lists in [format!("{old}{new}"), format!("{new}{old}")] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let server_tls = cert_dir(dir.path(), "node", &ca.pem, &ca.certify(|_| {}));
+        fs::write(server_tls.join("crl.pem"), lists).expect("written");
+        let server = Server::with_tls(&server_tls);
+
+        let alert = try_certificate(&server.address, &ca.pem, &revoked).await;
+        assert!(alert.contains("CertificateRevoked"), "{alert}");
+    }
+}
+
 #[tokio::test]
 async fn the_expiry_metric_includes_the_ca_in_use_but_no_other() {
     let [retired, current, next] =

@@ -56,6 +56,7 @@ async fn every_revocation_list_of_a_joined_file_applies_unless_it_is_commented_o
 
     let joined = joins(&other.revocation_list(SERIAL, 2020), &revoking);
     let mut cases = Vec::from(joined.map(|lists| (lists, "error")));
+    cases.push((format!("{harmless}{revoking}"), "error"));
     cases.push((commented_out(&revoking) + &harmless, "held"));
     let cases = cases.into_iter().map(|(lists, response)| (ca.pem.clone(), Some(lists), response));
     check(&ca, cases).await;
