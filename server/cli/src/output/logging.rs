@@ -14,6 +14,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Registry, reload};
 
 use crate::output::failure::Failure;
+use crate::output::print;
 use crate::output::stderr::Stderr;
 
 /// Environment variable with a filter such as `debug` or `raftlock_server=debug,openraft=info`.
@@ -41,6 +42,9 @@ pub enum LogFormat {
 /// The prefix of the log targets of RaftLock's own crates.
 const OWN_TARGETS: &str = "raftlock";
 
+/// The target of the audit log.
+const AUDIT: &str = "audit";
+
 /// Starts logging. The filter in [`FILTER_ENV`] overrides `filter`.
 pub fn start(filter: &str, format: LogFormat) -> Result<(), Failure> {
     start_adjustable(filter, format).map(drop)
@@ -48,12 +52,9 @@ pub fn start(filter: &str, format: LogFormat) -> Result<(), Failure> {
 
 /// Like [`start`], and returns the control for `raftlock log-level`.
 pub fn start_adjustable(filter: &str, format: LogFormat) -> Result<Arc<dyn LogControl>, Failure> {
-    let given = std::env::var(FILTER_ENV).ok().filter(|given| !given.is_empty());
-    let configured: Targets = given
-        .as_deref()
-        .unwrap_or(filter)
-        .parse()
-        .map_err(|error| Failure::Usage(format!("{FILTER_ENV}: {error}")))?;
+    let default: Targets = filter.parse().expect("the default filters are valid");
+    let given = std::env::var(FILTER_ENV).unwrap_or_default();
+    let configured = parse_filter(&given, default)?;
 
     let (filter, current) = reload::Layer::new(configured.clone());
     let filtered = Registry::default().with(filter);
@@ -64,6 +65,51 @@ pub fn start_adjustable(filter: &str, format: LogFormat) -> Result<Arc<dyn LogCo
     }
 
     Ok(Arc::new(AdjustableFilter { configured, current }))
+}
+
+/// Parses the value of [`FILTER_ENV`]. The audit log keeps its default level, unless the value
+/// names it.
+fn parse_filter(given: &str, default: Targets) -> Result<Targets, Failure> {
+    // `docker run --env-file` keeps quotes and carriage returns.
+    let given = given.trim().trim_matches(['"', '\'']);
+    let parts = given.split(',').map(str::trim).filter(|part| !part.is_empty());
+    let directives: Vec<String> = parts.map(with_warn_for_warning).collect();
+    if directives.is_empty() {
+        return Ok(default);
+    }
+
+    // Such a word would be taken for a target, and silence all others. It is no error, because that
+    // would stop cron jobs.
+    if let Some(word) = directives.iter().find(|directive| is_unknown_word(directive)) {
+        print::aside(format_args!(
+            "warning: ignoring {FILTER_ENV}, because {word:?} is not a log level; use error, warn, info, debug or trace"
+        ));
+        return Ok(default);
+    }
+
+    let parsed = directives.join(",").parse::<Targets>();
+    let filter = parsed.map_err(|error| Failure::Usage(format!("{FILTER_ENV}: {error}")))?;
+    let audit_level = |filter: &Targets| {
+        filter.iter().find_map(|(target, level)| (target == AUDIT).then_some(level))
+    };
+    match (audit_level(&filter), audit_level(&default)) {
+        (None, Some(level)) => Ok(filter.with_target(AUDIT, level)),
+        _ => Ok(filter),
+    }
+}
+
+fn with_warn_for_warning(directive: &str) -> String {
+    let level_start = directive.rfind('=').map_or(0, |at| at + 1);
+    match directive.split_at(level_start) {
+        (target, level) if level.eq_ignore_ascii_case("warning") => format!("{target}warn"),
+        _ => directive.to_owned(),
+    }
+}
+
+/// Whether the directive is a single word that is neither a level nor one of our targets.
+fn is_unknown_word(directive: &str) -> bool {
+    let is_target = [OWN_TARGETS, "openraft", AUDIT].iter().any(|own| directive.starts_with(own));
+    !directive.contains('=') && !is_target && directive.parse::<LevelFilter>().is_err()
 }
 
 #[derive(Debug)]
@@ -94,6 +140,28 @@ fn with_level(configured: &Targets, level: Level) -> Targets {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn server_filter(given: &str) -> Targets {
+        parse_filter(given, SERVER_FILTER.parse().expect("valid")).expect("valid")
+    }
+
+    #[test]
+    fn a_filter_is_read_as_people_type_it() {
+        for (given, meant) in [
+            ("warning", "warn,audit=info"),
+            ("WARNING", "warn,audit=info"),
+            ("\"info\"", "info,audit=info"),
+            ("info\r", "info,audit=info"),
+            ("error, raftlock=warning,", "error,raftlock=warn,audit=info"),
+            ("raftlock_server", "raftlock_server=trace,audit=info"),
+            ("warn,audit=off", "warn,audit=off"),
+            ("audit=info", "audit=info"),
+            ("fatal", SERVER_FILTER),
+            ("\r", SERVER_FILTER),
+        ] {
+            assert_eq!(server_filter(given), meant.parse().expect("valid"), "{given:?}");
+        }
+    }
 
     #[test]
     fn changing_the_level_neither_logs_request_headers_nor_silences_the_audit_log() {

@@ -47,6 +47,7 @@ mod fatal;
 mod floods;
 mod hostile;
 mod http;
+mod inputs;
 mod install;
 mod json;
 mod jwt;

@@ -1,0 +1,28 @@
+//! Environment variables, values and files as people really type and save them.
+
+use raftlock_harness::cluster::until;
+
+use crate::cli_support::{finish, raftlock};
+use crate::support::Processes;
+
+#[test]
+fn no_log_level_turns_off_the_audit_log() {
+    for level in ["warning", "fatal", "\"info\"", "info\r", "warn,raftlock_server=debug"] {
+        let mut cluster = Processes::alone();
+        cluster.spawn_with(0, |serve| {
+            serve.env("RAFTLOCK_LOG", level);
+        });
+        let run = |line: &str| {
+            let mut command = raftlock(line.split(' '));
+            command.env("RAFTLOCK_ENDPOINTS", cluster.endpoints());
+            finish(command)
+        };
+
+        run("lock a").exits(0);
+        run("revoke a").exits(0);
+        until(&format!("{level:?} logs the revocation"), || {
+            cluster.log(0).contains("lock revoked")
+        });
+        assert_eq!(cluster.log(0).contains("is not a log level"), level == "fatal");
+    }
+}
