@@ -29,7 +29,7 @@ pub fn with_variables(command: Command) -> Command {
 
 /// The (command, flag) pairs that have no variable, because a value left over in the environment
 /// would be dangerous.
-const FLAG_ONLY: [(&str, &str); 8] = [
+const FLAG_ONLY: [(&str, &str); 9] = [
     ("backup", "stopped"),
     ("run", "conflict-exit-code"),
     ("run", "shared"),
@@ -38,6 +38,7 @@ const FLAG_ONLY: [(&str, &str); 8] = [
     ("once", "min-gap"),
     ("once", "started-at"),
     ("revoke", "all"),
+    ("unlock", "keep"),
 ];
 
 pub fn is_flag_only(command: &str, flag: &Arg) -> bool {

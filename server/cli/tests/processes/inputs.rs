@@ -2,8 +2,15 @@
 
 use raftlock_harness::cluster::until;
 
-use crate::cli_support::{finish, raftlock};
+use crate::cli_support::{Done, Server, finish, raftlock};
 use crate::support::Processes;
+
+/// Runs a command line with one environment variable.
+fn run_with(server: &Server, (name, value): (&str, &str), line: &str) -> Done {
+    let mut command = server.command(line.split(' '));
+    command.env(name, value);
+    finish(command)
+}
 
 #[test]
 fn no_log_level_turns_off_the_audit_log() {
@@ -24,5 +31,13 @@ fn no_log_level_turns_off_the_audit_log() {
             cluster.log(0).contains("lock revoked")
         });
         assert_eq!(cluster.log(0).contains("is not a log level"), level == "fatal");
+    }
+}
+
+#[test]
+fn the_retention_period_of_once_does_not_mark_an_inner_lock_done() {
+    let server = Server::start();
+    for line in ["lock inner --id job", "unlock inner --id job", "lock inner --id next"] {
+        run_with(&server, ("RAFTLOCK_KEEP", "30d"), line).exits(0);
     }
 }
