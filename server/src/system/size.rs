@@ -11,29 +11,25 @@ pub fn brief_bytes(bytes: u64) -> String {
     format!("{:.1} {name}", bytes as f64 / f64::from(unit))
 }
 
-/// Parses a size in bytes: `67108864`, `64KiB`, `64MiB`, `1GiB`, or `1Gi` as in Kubernetes.
+/// Parses a size in bytes: `67108864`, `64KiB`, `64MiB`, `1.5GiB`, or `1Gi` as in Kubernetes. The
+/// case of the unit does not matter.
 ///
 /// # Errors
 /// The text is not a valid size, or the size is too large. The message says what was expected.
 pub fn bytes(text: &str) -> Result<u64, String> {
-    let text = text.trim();
-    let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (digits, unit) = text.split_at(end);
+    let invalid = || "expected a number of bytes or a size such as 64KiB, 64MiB or 1GiB".to_owned();
+    let text = text.trim().to_lowercase();
+    let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
+    let (number, unit) = text.split_at(end);
 
-    let unit: u64 = match unit.trim() {
-        "" | "B" => 1,
-        "KiB" | "Ki" | "K" => 1 << 10,
-        "MiB" | "Mi" | "M" => 1 << 20,
-        "GiB" | "Gi" | "G" => 1 << 30,
-        _ => {
-            return Err(
-                "expected a number of bytes or a size such as 64KiB, 64MiB or 1GiB".to_owned()
-            );
-        }
+    let unit_bytes: u32 = match unit.trim() {
+        "" | "b" => return number.parse().map_err(|_| invalid()),
+        "kib" | "ki" | "k" => 1 << 10,
+        "mib" | "mi" | "m" => 1 << 20,
+        "gib" | "gi" | "g" => 1 << 30,
+        _ => return Err(invalid()),
     };
 
-    let count: u64 = digits
-        .parse()
-        .map_err(|_| "expected a number of bytes or a size such as 64MiB".to_owned())?;
-    count.checked_mul(unit).ok_or_else(|| "the size is too large".to_owned())
+    let size = number.parse::<f64>().map_err(|_| invalid())? * f64::from(unit_bytes);
+    if size < u64::MAX as f64 { Ok(size as u64) } else { Err("the size is too large".to_owned()) }
 }

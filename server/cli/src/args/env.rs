@@ -4,11 +4,10 @@
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 
-use clap::builder::BoolishValueParser;
 use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, ArgAction, Command};
 
-use crate::args::target;
+use crate::args::{target, values};
 use crate::output::logging;
 
 const PREFIX: &str = "RAFTLOCK_";
@@ -48,8 +47,9 @@ pub fn is_flag_only(command: &str, flag: &Arg) -> bool {
 fn with_variable(command: &str, arg: Arg) -> Arg {
     let Some(name) = arg.get_long().map(variable) else { return arg };
     let arg = match arg.get_action() {
-        // Accept `1` and `yes` as well as `true`.
-        ArgAction::SetTrue => arg.value_parser(BoolishValueParser::new()),
+        ArgAction::SetTrue => arg.value_parser(values::boolean),
+        // This affects only flags with a fixed list of values.
+        ArgAction::Set => arg.ignore_case(true),
         _ => arg,
     };
 

@@ -17,17 +17,22 @@ pub const EVERY_MIN: Duration = Duration::from_secs(12);
 ///
 /// `5M` is rejected: it would mean five months, which is rarely intended.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    let duration = duration_with_months(text)?;
-    if text.contains('M') {
+    if has_unit_m(text) && duration_with_months(&text.to_lowercase()).is_ok() {
         let [minutes, months] = ["m", "month"].map(|unit| text.replace('M', unit));
         return Err(format!("M is ambiguous: write {minutes} for minutes, or {months} for months"));
     }
-    Ok(duration)
+    duration_with_months(text)
+}
+
+/// Whether the text has the only unit whose case matters.
+fn has_unit_m(text: &str) -> bool {
+    text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M")
 }
 
 /// Like [`duration`], but accepts `M` for months. Only for a server setting in which that does no
 /// harm, because the server must be able to restart.
 pub fn duration_with_months(text: &str) -> Result<Duration, String> {
+    let text = if has_unit_m(text) { text.to_owned() } else { text.to_lowercase() };
     let read = match text.trim().parse() {
         Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
         Err(_) => humantime::parse_duration(text.trim()).ok(),
@@ -109,6 +114,15 @@ impl<T, Wrong: fmt::Display> Visitor<'_> for AsText<T, Wrong> {
     }
 }
 
+/// Parses `true`, `yes`, `on`, `1` and their opposites.
+pub fn boolean(text: &str) -> Result<bool, String> {
+    match text.trim().to_lowercase().as_str() {
+        "true" | "t" | "yes" | "y" | "on" | "1" => Ok(true),
+        "false" | "f" | "no" | "n" | "off" | "0" => Ok(false),
+        _ => Err("expected true or false".to_owned()),
+    }
+}
+
 /// Parses a fencing token. The servers would take 0, which no grant has, to mean any grant.
 pub fn fencing_token(text: &str) -> Result<u64, String> {
     let hint = "expected a fencing token, the number that `raftlock lock` prints; an auth token goes in RAFTLOCK_AUTH_TOKEN";
@@ -152,6 +166,39 @@ mod tests {
         }
     }
 
+    fn in_random_case(random: &mut fastrand::Rng, text: &str) -> String {
+        text.chars().map(|c| if random.bool() { c.to_ascii_uppercase() } else { c }).collect()
+    }
+
+    #[test]
+    fn a_duration_has_the_same_value_in_any_case_unless_its_unit_is_m() {
+        let units = [("ms", 1), ("s", 1_000), ("m", 60_000), ("min", 60_000), ("h", 3_600_000)];
+        for seed in 0..1_000 {
+            let mut random = fastrand::Rng::with_seed(seed);
+            let (unit, unit_ms) = random.choice(units).expect("there are units");
+            let count = random.u64(..100_000);
+            let unit = in_random_case(&mut random, unit);
+            let text = format!("{count}{unit}{}", ["", " ", "\r"][random.usize(..3)]);
+
+            let expected = (unit != "M").then(|| Duration::from_millis(count * unit_ms));
+            assert_eq!(duration(&text).ok(), expected, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn a_size_has_the_same_value_in_any_case_and_may_have_a_fraction() {
+        let units = [("k", 1 << 10), ("kib", 1 << 10), ("mi", 1 << 20), ("gib", 1 << 30)];
+        for seed in 0..1_000 {
+            let mut random = fastrand::Rng::with_seed(seed);
+            let (unit, unit_bytes) = random.choice(units).expect("there are units");
+            let hundredths = random.u64(..1_000_000);
+            let unit = in_random_case(&mut random, unit);
+            let text = format!("{}.{:02}{unit}\r", hundredths / 100, hundredths % 100);
+
+            assert_eq!(bytes(&text), Ok(hundredths * unit_bytes / 100), "{text:?}");
+        }
+    }
+
     #[test]
     fn a_ttl_out_of_range_is_reported_as_it_was_typed() {
         assert_eq!((ttl("1"), ttl("24h")), (Ok(TTL_MIN), Ok(TTL_MAX)));
@@ -166,7 +213,18 @@ mod tests {
         assert_eq!(bytes("64MiB"), Ok(64 << 20));
         assert_eq!(bytes("2Gi"), Ok(2 << 30));
         assert_eq!(bytes("2 GiB"), Ok(2 << 30));
-        for wrong in ["", "MiB", "-1", "64MB", "99999999999999999999", "17179869184GiB"] {
+        for wrong in [
+            "",
+            "MiB",
+            "-1",
+            "64MB",
+            "64mb",
+            "1.5",
+            "1.2.3G",
+            "1,5G",
+            "99999999999999999999",
+            "17179869184GiB",
+        ] {
             assert!(bytes(wrong).is_err(), "{wrong}");
         }
     }

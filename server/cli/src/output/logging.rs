@@ -34,8 +34,10 @@ pub const HOLDER_FILTER: &str = "warn,raftlock::keeper::locks=error";
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
     /// Human-readable text.
+    #[serde(alias = "TEXT")]
     Text,
     /// One JSON object per line.
+    #[serde(alias = "JSON")]
     Json,
 }
 

@@ -41,3 +41,19 @@ fn the_retention_period_of_once_does_not_mark_an_inner_lock_done() {
         run_with(&server, ("RAFTLOCK_KEEP", "30d"), line).exits(0);
     }
 }
+
+#[test]
+fn the_case_of_a_value_and_a_trailing_carriage_return_do_not_matter() {
+    let server = Server::with(|serve| {
+        serve.env("RAFTLOCK_REFLECTION", "true\r").env("RAFTLOCK_DEFAULT_TTL", "1H");
+    });
+    let lock = run_with(&server, ("RAFTLOCK_JSON", "True\r"), "lock a").exits(0).json();
+    assert_eq!(lock["ttl_ms"], 3_600_000);
+
+    server.run(["limits", "table_bytes_max", "1.5gib"]).exits(0);
+    assert_eq!(server.run(["limits", "--json"]).json()["table_bytes_max"], 3 << 29);
+
+    // The format is parsed before the missing file is noticed.
+    let serve = run_with(&server, ("RAFTLOCK_LOG_FORMAT", "JSON"), "serve --config missing.toml");
+    serve.exits(2).complains(&["missing.toml"]);
+}

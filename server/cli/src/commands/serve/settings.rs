@@ -7,7 +7,6 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::builder::BoolishValueParser;
 use raftlock_server::config::{Config, ConfigError, HttpListen, IssuerKeys};
 use raftlock_server::node::ExtraConfig;
 use serde::{Deserialize, Deserializer};
@@ -60,7 +59,7 @@ pub struct ServeSettings {
         num_args = 0..=1,
         default_missing_value = "true",
         require_equals = true,
-        value_parser = BoolishValueParser::new()
+        value_parser = values::boolean
     )]
     tls_optional: Option<bool>,
     /// ACL file that defines each principal's permissions. Changes are reloaded within seconds,
@@ -82,7 +81,7 @@ pub struct ServeSettings {
         num_args = 0..=1,
         default_missing_value = "true",
         require_equals = true,
-        value_parser = BoolishValueParser::new()
+        value_parser = values::boolean
     )]
     insecure: Option<bool>,
     /// Name of the cluster. Servers with a different cluster name are rejected. Default: raftlock.
@@ -115,7 +114,7 @@ pub struct ServeSettings {
         num_args = 0..=1,
         default_missing_value = "true",
         require_equals = true,
-        value_parser = BoolishValueParser::new()
+        value_parser = values::boolean
     )]
     last_resort_leader: Option<bool>,
     /// TTL for lock requests that do not specify one, from 1s to 24h. Default: 30s.
@@ -186,7 +185,7 @@ pub struct ServeSettings {
         num_args = 0..=1,
         default_missing_value = "true",
         require_equals = true,
-        value_parser = BoolishValueParser::new()
+        value_parser = values::boolean
     )]
     allow_volatile_data: Option<bool>,
     /// Enable gRPC server reflection, for tools such as grpcurl.
@@ -196,7 +195,7 @@ pub struct ServeSettings {
         num_args = 0..=1,
         default_missing_value = "true",
         require_equals = true,
-        value_parser = BoolishValueParser::new()
+        value_parser = values::boolean
     )]
     reflection: Option<bool>,
     /// After a disk failure, close the client and peer ports but keep running until SIGTERM, and
@@ -208,7 +207,7 @@ pub struct ServeSettings {
         num_args = 0..=1,
         default_missing_value = "true",
         require_equals = true,
-        value_parser = BoolishValueParser::new()
+        value_parser = values::boolean
     )]
     pub stay_when_failed: Option<bool>,
     /// Log format. Set the log level with the RAFTLOCK_LOG environment variable, such as
