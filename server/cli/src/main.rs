@@ -127,7 +127,11 @@ fn main() -> ExitCode {
 
     let mut command = program();
     let line = one_dash::with_two_dashes(&command, std::env::args_os());
-    let matches = match command.try_get_matches_from_mut(&line) {
+    let parsed = command.try_get_matches_from_mut(&line).or_else(|error| match error.kind() {
+        clap::error::ErrorKind::ArgumentConflict => env::parse_with_overrides(program(), &line),
+        _ => Err(error),
+    });
+    let matches = match parsed {
         Ok(matches) => matches,
         Err(mut shown) => {
             foreign_flags::explain(&mut shown, &command, &line);

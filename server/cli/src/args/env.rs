@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue};
-use clap::{Arg, ArgAction, Command};
+use clap::parser::ValueSource;
+use clap::{Arg, ArgAction, ArgMatches, Command, Id};
 
 use crate::args::{target, values};
 use crate::output::logging;
@@ -54,12 +55,51 @@ fn with_variable(command: &str, arg: Arg) -> Arg {
     };
 
     // An empty variable counts as not set, because Docker Compose files often turn unset variables
-    // into empty ones.
-    let is_empty = std::env::var_os(&name).is_some_and(|value| value.is_empty());
-    // `revoke --holder` and `--prefix` are exceptions: ignoring such a filter would revoke more
-    // locks than intended. Their empty values are passed on, and `revoke` rejects them.
-    let is_selector = command == "revoke" && matches!(arg.get_long(), Some("holder" | "prefix"));
-    if is_empty && !is_selector { arg } else { arg.env(name).hide_env_values(true) }
+    // into empty ones. So does a switch that is off, which must not conflict with other flags.
+    let is_switch = matches!(arg.get_action(), ArgAction::SetTrue);
+    let is_unset = std::env::var(&name)
+        .is_ok_and(|value| value.is_empty() || (is_switch && values::boolean(&value) == Ok(false)));
+    // `revoke` rejects an empty selector.
+    let is_text_selector = is_selector(command, &arg) && arg.get_id() != "token";
+    if is_unset && !is_text_selector { arg } else { arg.env(name).hide_env_values(true) }
+}
+
+/// Whether the flag narrows down what `revoke` revokes, so that ignoring its variable would revoke
+/// more locks than intended.
+fn is_selector(command: &str, flag: &Arg) -> bool {
+    command == "revoke" && matches!(flag.get_long(), Some("holder" | "prefix" | "token"))
+}
+
+/// Parses a command line that has a conflict. A typed argument overrides the variables that
+/// conflict with it.
+pub fn parse_with_overrides(
+    program: Command,
+    line: &[OsString],
+) -> Result<ArgMatches, clap::Error> {
+    let matches = program.clone().ignore_errors(true).try_get_matches_from(line)?;
+    without_overridden_variables(program, &matches).try_get_matches_from(line)
+}
+
+fn without_overridden_variables(command: Command, matches: &ArgMatches) -> Command {
+    let is_typed =
+        |arg: &&Arg| matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine);
+    let excludes = |one: &Arg, other: &Arg| command.get_arg_conflicts_with(one).contains(&other);
+    let is_overridden = |arg: &&Arg| {
+        let mut typed = command.get_arguments().filter(is_typed);
+        !is_selector(command.get_name(), arg)
+            && typed.any(|typed| excludes(typed, arg) || excludes(arg, typed))
+    };
+    let overridden: Vec<Id> =
+        command.get_arguments().filter(is_overridden).map(|arg| arg.get_id().clone()).collect();
+
+    let command =
+        command.mut_args(|arg| if overridden.contains(arg.get_id()) { arg.env(None) } else { arg });
+    match matches.subcommand() {
+        Some((name, matches)) => {
+            command.mut_subcommand(name, |command| without_overridden_variables(command, matches))
+        }
+        None => command,
+    }
 }
 
 fn variable(flag: &str) -> String {

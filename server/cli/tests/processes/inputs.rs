@@ -1,6 +1,7 @@
 //! Environment variables, values and files as people really type and save them.
 
 use raftlock_harness::cluster::until;
+use serde_json::Value;
 
 use crate::cli_support::{Done, Server, finish, raftlock};
 use crate::support::Processes;
@@ -56,4 +57,27 @@ fn the_case_of_a_value_and_a_trailing_carriage_return_do_not_matter() {
     // The format is parsed before the missing file is noticed.
     let serve = run_with(&server, ("RAFTLOCK_LOG_FORMAT", "JSON"), "serve --config missing.toml");
     serve.exits(2).complains(&["missing.toml"]);
+}
+
+#[test]
+fn a_typed_argument_overrides_a_conflicting_variable() {
+    let server = Server::start();
+    run_with(&server, ("RAFTLOCK_EVERY", "1d"), "once job --keep 1h -- true").exits(0);
+    run_with(&server, ("RAFTLOCK_SHARED", "false"), "lock pool --permits 1/3").exits(0);
+    run_with(&server, ("RAFTLOCK_SHARED", "true"), "lock pool --permits 1/3 --id b").exits(0);
+
+    let listed = run_with(&server, ("RAFTLOCK_PREFIX", "job"), "list pool --json").exits(0).json();
+    assert_eq!((&listed[0]["name"], &listed[1]), (&"pool".into(), &Value::Null));
+    run_with(&server, ("RAFTLOCK_YES", "false"), "revoke job").exits(0);
+    run_with(&server, ("RAFTLOCK_JSON", "0"), "lock a --shared --permits 1/3").exits(2);
+}
+
+#[test]
+fn revoke_never_ignores_a_variable_that_selects_locks() {
+    let server = Server::start();
+    server.run(["lock", "a"]).exits(0);
+    run_with(&server, ("RAFTLOCK_PREFIX", "b"), "revoke --all --yes --now").exits(2);
+    run_with(&server, ("RAFTLOCK_HOLDER", "b"), "revoke a --now").exits(2);
+    run_with(&server, ("RAFTLOCK_TOKEN", "1"), "revoke --prefix a --yes --now").exits(2);
+    server.run(["lock", "a", "--id", "other"]).exits(75);
 }
