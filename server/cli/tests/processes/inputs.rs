@@ -81,3 +81,12 @@ fn revoke_never_ignores_a_variable_that_selects_locks() {
     run_with(&server, ("RAFTLOCK_TOKEN", "1"), "revoke --prefix a --yes --now").exits(2);
     server.run(["lock", "a", "--id", "other"]).exits(75);
 }
+
+#[test]
+fn a_time_limit_is_never_read_as_a_size() {
+    let server = Server::start();
+    server.run(["limits", "ttl_ms_max", "5M"]).exits(2).complains(&["5m for minutes"]);
+    server.run(["limits", "ttl_ms_max", "64K"]).exits(2).complains(&["expected a duration"]);
+    server.run(["limits", "ttl_ms_max", "5m"]).exits(0);
+    assert_eq!(server.run(["limits", "--json"]).json()["ttl_ms_max"], 300_000);
+}

@@ -62,15 +62,16 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
 /// Parses the value of the limit `name`. A bare number is in the limit's own unit, which is
 /// milliseconds for durations.
 fn read(name: &str, value: &str) -> Result<u64, String> {
-    match bytes(value) {
-        Ok(value) => Ok(value),
-        Err(_) if name.contains("_ms_") && value.parse::<f64>().is_err() => {
-            let time = duration(value).map_err(|why| format!("{name}: {why}"))?;
-            u64::try_from(time.as_millis()).map_err(|_| format!("{name}: {value} is too long"))
-        }
-        Err(_) if name.contains("_ms_") => Err(format!(
-            "{name}: expected a whole number of milliseconds or a duration such as 5s, got {value}"
-        )),
-        Err(why) => Err(format!("{name}: {why}")),
+    let parsed = if name.contains("_ms_") { milliseconds(value) } else { bytes(value) };
+    parsed.map_err(|why| format!("{name}: {why}"))
+}
+
+fn milliseconds(value: &str) -> Result<u64, String> {
+    // `duration` would read a bare number as seconds.
+    if value.trim().parse::<f64>().is_ok() {
+        return value.trim().parse().map_err(|_| {
+            format!("expected a whole number of milliseconds or a duration such as 5s, got {value}")
+        });
     }
+    u64::try_from(duration(value)?.as_millis()).map_err(|_| format!("{value} is too long"))
 }
