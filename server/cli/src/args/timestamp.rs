@@ -24,7 +24,7 @@ fn parse_at(text: &str, now_ms: i64) -> Result<i64, String> {
     }
 
     // Such a number of seconds would be over 115 days ago.
-    if text.parse().is_ok_and(|number: u64| number >= 10_000_000) {
+    if text.parse().is_ok_and(|number: f64| number >= 1e7) {
         return Err("a number means seconds ago, not a Unix time or a date; write a time such as 2026-01-31T02:13:00".to_owned());
     }
 
@@ -36,6 +36,11 @@ fn parse_at(text: &str, now_ms: i64) -> Result<i64, String> {
 }
 
 fn date_and_time(text: &str) -> Option<i64> {
+    // chrono would read `26-03-02` as the year 26.
+    if !text.get(..4)?.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+
     // Java and Python logs have a decimal comma, and Go prints `+0000 UTC`.
     let text = text.to_uppercase().replace(',', ".");
     let text = text.trim_end_matches("UTC").trim_end().replacen('T', " ", 1);

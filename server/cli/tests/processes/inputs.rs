@@ -90,3 +90,10 @@ fn a_time_limit_is_never_read_as_a_size() {
     server.run(["limits", "ttl_ms_max", "5m"]).exits(0);
     assert_eq!(server.run(["limits", "--json"]).json()["ttl_ms_max"], 300_000);
 }
+
+#[test]
+fn a_two_digit_year_or_a_unix_time_is_an_error_that_names_the_accepted_forms() {
+    for time in ["26-03-02", "02-03-26 10:00", "1772445600", "1772445600.25"] {
+        finish(raftlock(["history", "--at", time])).exits(2).complains(&["2026-01-31T02:13:00"]);
+    }
+}
