@@ -91,6 +91,12 @@ impl Endpoints {
 /// of the stable API.
 #[doc(hidden)]
 pub fn address(endpoint: &str, tls: bool) -> Result<String, Error> {
+    // This error omits the endpoint, which may contain a password.
+    if endpoint.contains('@') {
+        let text = "endpoints must not contain credentials (@); use host:port";
+        return Err(Error::InvalidArgument(text.to_owned()));
+    }
+
     let rejected = |why: &str| Error::InvalidArgument(format!("endpoint {endpoint:?} {why}"));
     let wrong = |why: &str| rejected(&format!("{why}; expected host:port"));
 
@@ -109,7 +115,7 @@ pub fn address(endpoint: &str, tls: bool) -> Result<String, Error> {
 
     let address = address.strip_suffix('/').unwrap_or(address);
     let authority: http::uri::Authority = address.parse().map_err(|_| wrong("is invalid"))?;
-    if authority.host().is_empty() || authority.as_str().contains('@') {
+    if authority.host().is_empty() {
         return Err(wrong("is invalid"));
     }
     match authority.port_u16() {

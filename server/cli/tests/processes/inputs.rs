@@ -97,3 +97,12 @@ fn a_two_digit_year_or_a_unix_time_is_an_error_that_names_the_accepted_forms() {
         finish(raftlock(["history", "--at", time])).exits(2).complains(&["2026-01-31T02:13:00"]);
     }
 }
+
+#[test]
+fn an_error_does_not_show_the_password_of_a_pasted_url() {
+    for flag in ["--endpoints", "--host"] {
+        let done = finish(raftlock(["get", "a", flag, "redis://:hunter2@localhost:6379"]));
+        let done = done.exits(2).complains(&["credentials"]);
+        assert!(!done.stderr.contains("hunter2"), "{done:?}");
+    }
+}
