@@ -70,7 +70,7 @@ pub async fn check_cluster_name(
     }
     if is_member && let Some(known) = known {
         let problem = format!(
-            "this data directory belongs to a different cluster, {}",
+            "this data directory belongs to a different cluster, {:?}, not {name:?}",
             String::from_utf8_lossy(&known)
         );
         return Err(ConfigError { field: "cluster-name", problem }.into());

@@ -3,7 +3,7 @@
 use raftlock_harness::cluster::until;
 use serde_json::Value;
 
-use crate::cli_support::{Done, Server, finish, raftlock};
+use crate::cli_support::{Done, Server, finish, raftlock, serve};
 use crate::support::Processes;
 
 /// Runs a command line with one environment variable.
@@ -105,4 +105,16 @@ fn an_error_does_not_show_the_password_of_a_pasted_url() {
         let done = done.exits(2).complains(&["credentials"]);
         assert!(!done.stderr.contains("hunter2"), "{done:?}");
     }
+}
+
+#[test]
+fn a_cluster_name_that_differs_invisibly_is_shown_escaped() {
+    let mut server = Server::with(|serve| {
+        serve.arg("--cluster-name=prod");
+    });
+    server.stop(libc::SIGTERM);
+
+    let mut restart = serve(&server.data);
+    restart.env("RAFTLOCK_CLUSTER_NAME", "prod ").arg("--node-name=n1");
+    finish(restart).complains(&[r#""prod", not "prod ""#]);
 }

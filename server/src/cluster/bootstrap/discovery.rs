@@ -134,7 +134,10 @@ impl Bootstrap {
         let hello = match response {
             Ok(hello) if hello.cluster_name == self.cluster_name => hello,
             Ok(HelloReply { cluster_name: theirs, .. }) => {
-                seen.silent.push(format!("{seed} belongs to a different cluster, {theirs:?}"));
+                let ours = &self.cluster_name;
+                seen.silent.push(format!(
+                    "{seed} belongs to a different cluster, {theirs:?}, not {ours:?}"
+                ));
                 return;
             }
             Err(error) => {
