@@ -128,7 +128,7 @@ fn with_unseen(text: &str) -> String {
 /// Escapes control characters, except newlines, as JSON does: `\u001b`. Also escapes the characters
 /// that change the writing direction, because they could make a name look like another one
 /// (Unicode UAX #9).
-fn visible(text: &str) -> String {
+pub fn visible(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for c in text.chars() {
         match is_escaped(c) {

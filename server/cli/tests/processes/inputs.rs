@@ -118,3 +118,17 @@ fn a_cluster_name_that_differs_invisibly_is_shown_escaped() {
     restart.env("RAFTLOCK_CLUSTER_NAME", "prod ").arg("--node-name=n1");
     finish(restart).complains(&[r#""prod", not "prod ""#]);
 }
+
+#[test]
+fn a_backup_escapes_characters_that_control_a_terminal() {
+    let server = Server::start();
+    let note = "\u{9b}2J\u{202e}";
+    server
+        .run(["once", "job", "--keep=1h", &format!("--metadata=note={note}"), "--", "true"])
+        .exits(0);
+
+    let backup = server.run(["backup", "-"]).exits(0).stdout;
+    assert!(backup.is_ascii(), "{backup:?}");
+    let mark: Value = serde_json::from_str(backup.lines().nth(1).expect("a mark")).expect("JSON");
+    assert_eq!(mark["metadata"]["note"], note);
+}

@@ -14,6 +14,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::output::print;
+
 pub const FORMAT: u64 = 1;
 
 /// Well above the largest done mark, even if every character is escaped.
@@ -75,9 +77,9 @@ impl SavedMark {
     }
 }
 
+/// Escapes more characters than JSON requires, because the output may be a terminal.
 pub fn write_line(output: &mut impl Write, line: &impl Serialize) -> io::Result<()> {
-    serde_json::to_writer(&mut *output, line)?;
-    output.write_all(b"\n")
+    writeln!(output, "{}", print::visible(&serde_json::to_string(line)?))
 }
 
 pub fn write_end(output: &mut impl Write, count: u64) -> io::Result<()> {
