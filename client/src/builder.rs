@@ -219,7 +219,10 @@ impl ClientBuilder {
     /// Like [`auth_token`](ClientBuilder::auth_token), but reads the auth token from a file. The
     /// file is read for every new connection, so you can rotate the auth token without a restart.
     pub fn auth_token_file(mut self, file: impl Into<PathBuf>) -> ClientBuilder {
-        self.auth_token = Some(TokenSource::File(file.into()));
+        self.auth_token = Some(TokenSource::File {
+            path: file.into(),
+            read: crate::system::small_file::read_to_string,
+        });
         self
     }
 

@@ -37,6 +37,8 @@ pub use system::clock;
 pub use system::host;
 #[doc(hidden)]
 pub use system::size::{brief_bytes, bytes};
+#[doc(hidden)]
+pub use system::text_file::read_text;
 
 pub use node::builder::NodeBuilder;
 pub use node::coordinator::{Coordinator, CoordinatorError, CoordinatorLock};

@@ -4,7 +4,7 @@
 use std::fmt;
 use std::io;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// The size limit for an auth token. It leaves room for the other headers, because servers reject a
@@ -24,8 +24,13 @@ pub struct AuthToken {
 pub enum TokenSource {
     /// The auth token itself.
     Text(Arc<str>),
-    /// The path of a file that contains the auth token.
-    File(PathBuf),
+    /// A file that contains the auth token.
+    File {
+        /// The file's path.
+        path: PathBuf,
+        /// Reads the file. The CLI knows more encodings than the SDK.
+        read: fn(&Path) -> io::Result<String>,
+    },
 }
 
 impl AuthToken {
@@ -48,12 +53,9 @@ impl AuthToken {
 
         let token = match &self.source {
             TokenSource::Text(token) => token.to_string(),
-            TokenSource::File(path) => {
-                let file = path.clone();
-                let read = crate::system::blocking::run(move || {
-                    crate::system::small_file::read_to_string(&file)
-                })
-                .await?;
+            TokenSource::File { path, read } => {
+                let (path, read) = (path.clone(), *read);
+                let read = crate::system::blocking::run(move || read(&path)).await?;
                 // Omit the path, which may be an auth token that was set there by mistake.
                 read.map_err(|error| {
                     io::Error::other(format!("cannot read auth token file: {error}"))

@@ -276,7 +276,8 @@ async fn the_gateway_reads_its_token_file_again() {
     let (cluster, acl) = with_acl(&billing("rlk_old")).await;
     let (mut settings, file) = (settings(&cluster), acl.path().join("token"));
     std::fs::write(&file, "rlk_old\n").expect("written");
-    settings.environment.auth_token = Some(AuthToken::new(TokenSource::File(file.clone()), false));
+    let source = TokenSource::File { path: file.clone(), read: raftlock_server::read_text };
+    settings.environment.auth_token = Some(AuthToken::new(source, false));
     let address = start(settings).await;
     let mut redis = Redis::connect(&address).await;
     redis.check("SET k v NX EX 600 => OK").await;

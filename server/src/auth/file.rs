@@ -15,6 +15,7 @@ use super::table::{
     ANONYMOUS, NamePattern, PrincipalTable, Sha256, TokenHash, jwt_identity, sha256,
 };
 use crate::config::{client_certificate_name, peer_certificate_name};
+use crate::system::text_file;
 
 /// The maximum length of a principal name, in bytes. The name is prepended to owner names, which
 /// are limited to 256 bytes.
@@ -69,9 +70,9 @@ pub(super) struct AclText {
 
 impl AclText {
     pub fn read(path: &Path) -> Result<AclText, String> {
-        let text = raftlock::small_file::read_to_string(path);
-        let text = text.map_err(|error| format!("{}: {error}", path.display()))?;
-        Ok(AclText { hash: sha256(text.as_bytes()), text })
+        let wrong = |error: std::io::Error| format!("{}: {error}", path.display());
+        let bytes = raftlock::small_file::read(path).map_err(wrong)?;
+        Ok(AclText { text: text_file::decode(&bytes).map_err(wrong)?, hash: sha256(&bytes) })
     }
 
     pub fn parse(&self, path: &Path, cluster_name: &str) -> Result<AclFile, String> {
@@ -97,7 +98,7 @@ fn first_statement(text: &str) -> String {
     /// Far longer than a valid header, or a key with a single value.
     const BYTES_MAX: usize = 4096;
 
-    let mut rest = text.trim_start_matches('\u{feff}').trim_start();
+    let mut rest = text.trim_start();
     while rest.starts_with('#') {
         rest = rest.split_once('\n').map_or("", |(_, next)| next.trim_start());
     }
@@ -464,7 +465,7 @@ mod tests {
         for text in [
             "",
             "# a",
-            "\u{feff}# a\r\n\r\n  [a] # b = c\r\n",
+            "# a\r\n\r\n  [a] # b = c\r\n",
             "a.lock = [\n\"x\"]",
             "a = { rate = 1 }",
             &long_comment,

@@ -14,5 +14,6 @@ pub mod priority_mutex;
 pub mod recent;
 pub mod reload_timer;
 pub mod size;
+pub mod text_file;
 pub mod threads;
 pub mod wakeups;

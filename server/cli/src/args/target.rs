@@ -152,21 +152,20 @@ impl Target {
                 )));
             }
 
-            let token =
-                raftlock::small_file::read_to_string(file).map_err(|error| match error.kind() {
-                    ErrorKind::FileTooLarge | ErrorKind::InvalidData => {
-                        wrong(format!("{path}: {error}"))
-                    }
-                    // A path that cannot be opened may be a JWT.
-                    _ => wrong(format!("cannot read the file: {error}")),
-                })?;
+            let token = raftlock_server::read_text(file).map_err(|error| match error.kind() {
+                ErrorKind::FileTooLarge | ErrorKind::InvalidData => {
+                    wrong(format!("{path}: {error}"))
+                }
+                // A path that cannot be opened may be a JWT.
+                _ => wrong(format!("cannot read the file: {error}")),
+            })?;
             check_token(&token).map_err(|why| wrong(format!("{path}: {why}")))?;
 
             // The SDK rereads a file for each connection, to pick up a rotated auth token. A pipe
             // can be read only once.
             let is_read_again = file.is_file();
             return Ok(Some(if is_read_again {
-                TokenSource::File(file.clone())
+                TokenSource::File { path: file.clone(), read: raftlock_server::read_text }
             } else {
                 TokenSource::Text(token.into())
             }));
@@ -207,7 +206,7 @@ impl Target {
 
 /// Rejects common copy-and-paste mistakes in an auth token. No valid auth token looks like these.
 fn check_token(token: &str) -> Result<(), &'static str> {
-    let token = token.trim_start_matches('\u{feff}').trim();
+    let token = token.trim();
     match token.chars().next() {
         None => Err("the auth token is empty"),
         Some('"' | '\'') => Err("remove the quotes around the auth token"),
@@ -267,13 +266,11 @@ mod tests {
     #[test]
     fn an_auth_token_with_quotes_or_extra_text_is_rejected() {
         assert_eq!(check_token("rlk_1\n"), Ok(()));
-        assert_eq!(check_token("\u{feff}rlk_1"), Ok(()));
         assert_eq!(check_token(&"a".repeat(15 << 10)), Ok(()));
         assert!(
             check_token(&"a".repeat((15 << 10) + 1)).is_err_and(|error| error.contains("15 KiB"))
         );
-        for wrong in ["", "\n", "\"rlk_1\"", "'rlk_1'", "\u{feff}", "Bearer rlk_1", "rlk_1\nrlk_2"]
-        {
+        for wrong in ["", "\n", "\"rlk_1\"", "'rlk_1'", "Bearer rlk_1", "rlk_1\nrlk_2"] {
             assert!(check_token(wrong).is_err(), "{wrong:?}");
         }
     }

@@ -182,7 +182,8 @@ async fn rejected_clients_and_retries_do_not_count_against_the_stream_quota() {
 
     fixture.server.run(["lock", "d", "--ttl=1h"]).exits(0);
     let address = ConnectTarget::named(&fixture.server.address);
-    let token = AuthToken::new(TokenSource::File(fixture.token("wild")), false);
+    let file = TokenSource::File { path: fixture.token("wild"), read: raftlock_server::read_text };
+    let token = AuthToken::new(file, false);
     let wait = |id: &'static str| {
         let (address, token) = (address.clone(), token.clone());
         tokio::spawn(async move {

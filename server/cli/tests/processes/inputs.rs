@@ -132,3 +132,40 @@ fn a_backup_escapes_characters_that_control_a_terminal() {
     let mark: Value = serde_json::from_str(backup.lines().nth(1).expect("a mark")).expect("JSON");
     assert_eq!(mark["metadata"]["note"], note);
 }
+
+/// The text as PowerShell's `>` saves it.
+pub fn utf_16(text: &str) -> Vec<u8> {
+    let text = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+    text.encode_utf16().flat_map(u16::to_le_bytes).collect()
+}
+
+#[test]
+fn configuration_acl_and_auth_token_files_may_be_in_utf_16() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let save = |name: &str, text: &str| {
+        let path = dir.path().join(name).to_str().expect("UTF-8").to_owned();
+        std::fs::write(&path, utf_16(text)).expect("written");
+        path
+    };
+    let (token, hash) = raftlock_server::auth::new_token();
+    let token = save("token", &format!("{token}\n"));
+    let acl =
+        format!("[anonymous]\nobserve = true\n[app]\ntokens = ['{hash}']\nlock = ['zähler']\n");
+    let acl = save("auth.toml", &acl);
+    let config = save("config.toml", &format!("auth = '{acl}'\ndefault-ttl = '1h'\n"));
+
+    let server = Server::with(|serve| {
+        serve.args(["--config", &config]);
+    });
+    let lock = server.run(["lock", "zähler", "--json", "--auth-token-file", &token]).exits(0);
+    assert_eq!(lock.json()["ttl_ms"], 3_600_000);
+    server.run(["lock", "other", "--auth-token-file", &token]).exits(77);
+}
+
+#[test]
+fn a_file_in_another_encoding_is_an_error_that_names_the_file() {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&file, b"[app]\nlock = ['z\xe4hler']\n").expect("written");
+    let path = file.path().to_str().expect("UTF-8");
+    finish(raftlock(["check", path])).exits(2).complains(&[path, "not valid UTF-8"]);
+}

@@ -17,6 +17,7 @@ use crate::auth::table::Sha256;
 use crate::auth::{AUDIT, READ_INTERVAL};
 use crate::config::IssuerKeys;
 use crate::system::mutex::lock;
+use crate::system::text_file::read_text;
 
 /// The minimum interval between reads of the file, because anyone can trigger a read by sending a
 /// token with an unknown key ID.
@@ -238,5 +239,5 @@ impl IssuerState {
 }
 
 fn read(file: &Path) -> Result<KeySet, String> {
-    KeySet::parse(&raftlock::small_file::read_to_string(file).map_err(|error| error.to_string())?)
+    KeySet::parse(&read_text(file).map_err(|error| error.to_string())?)
 }

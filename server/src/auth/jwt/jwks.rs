@@ -71,8 +71,7 @@ impl KeySet {
     /// Parses a JWKS document. Errors never quote the text, in case the file contains an auth token
     /// or a private key by mistake.
     pub fn parse(text: &str) -> Result<KeySet, String> {
-        let without_bom = text.trim_start_matches('\u{feff}');
-        let json: JwksJson = serde_json::from_str(without_bom).map_err(|error| {
+        let json: JwksJson = serde_json::from_str(text).map_err(|error| {
             let problem = if error.is_data() { "unexpected structure" } else { "invalid JSON" };
             let (line, column) = (error.line(), error.column());
             format!("line {line}, column {column}: {problem}; expected a JWKS document, {{\"keys\": [...]}}")
@@ -215,7 +214,7 @@ mod tests {
     }
 
     fn parse(keys: Value) -> Result<KeySet, String> {
-        KeySet::parse(&format!("\u{feff}{}\r\n", json!({ "keys": keys })))
+        KeySet::parse(&format!("{}\r\n", json!({ "keys": keys })))
     }
 
     #[test]

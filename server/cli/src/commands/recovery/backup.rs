@@ -2,7 +2,7 @@
 //! stopped server.
 
 use std::fs;
-use std::io::{self, BufReader, BufWriter, Write};
+use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
@@ -91,10 +91,10 @@ fn resolve(path: &Path) -> io::Result<PathBuf> {
     }
 }
 
-type OpenBackup = (BackupHeader, BackupReader<BufReader<fs::File>>);
+type OpenBackup = (BackupHeader, BackupReader<fs::File>);
 
 fn open(path: &Path) -> io::Result<OpenBackup> {
-    BackupReader::open(BufReader::new(fs::File::open(path)?))
+    BackupReader::open(fs::File::open(path)?)
         .map_err(|_| io::Error::other("the file exists, and is not a backup; choose another name"))
 }
 

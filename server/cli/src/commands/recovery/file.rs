@@ -3,9 +3,10 @@
 //! must be able to read this format.
 
 use std::collections::BTreeMap;
-use std::io::{self, BufRead, Read, Write};
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::time::Duration;
 
+use encoding_rs_io::{DecodeReaderBytes, DecodeReaderBytesBuilder};
 use lock_table::{Name, Owner};
 use raftlock_proto::limits::{
     KEEP_MAX, KEEP_MIN, METADATA_BYTES_MAX, NAME_BYTES_MAX, OWNER_BYTES_MAX,
@@ -89,23 +90,21 @@ pub fn write_end(output: &mut impl Write, count: u64) -> io::Result<()> {
 
 /// Reads and validates a file in constant memory. Errors omit the file's name.
 pub struct BackupReader<R> {
-    input: R,
+    input: BufReader<DecodeReaderBytes<R, Vec<u8>>>,
     line: u64,
     last_name: String,
     /// The number of marks read so far.
     pub count: u64,
 }
 
-impl<R: BufRead> BackupReader<R> {
-    pub fn open(mut input: R) -> Result<(BackupHeader, BackupReader<R>), String> {
-        match input.fill_buf().map_err(|error| error.to_string())? {
-            [] => return Err("the file is empty".into()),
-            [0xef, 0xbb, 0xbf, ..] => input.consume(3),
-            [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => {
-                return Err("the file is UTF-16; convert it to UTF-8".into());
-            }
-            [0x1f, 0x8b, ..] => return Err("the file is compressed; run gunzip first".into()),
-            _ => {}
+impl<R: Read> BackupReader<R> {
+    pub fn open(input: R) -> Result<(BackupHeader, BackupReader<R>), String> {
+        // The JSON parser validates UTF-8.
+        let decoded =
+            DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(input);
+        let mut input = BufReader::new(decoded);
+        if input.fill_buf().map_err(|error| error.to_string())?.is_empty() {
+            return Err("the file is empty".into());
         }
 
         let mut reader = BackupReader { input, line: 0, last_name: String::new(), count: 0 };

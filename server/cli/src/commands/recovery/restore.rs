@@ -2,7 +2,7 @@
 //! running cluster.
 
 use std::fs::File;
-use std::io::{BufReader, Seek};
+use std::io::Seek;
 use std::path::PathBuf;
 
 use lock_table::{Limits, RULES_SERVED, Settings};
@@ -50,7 +50,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         (&file)
             .rewind()
             .map_err(|_| invalid("a pipe cannot be validated first; save it to a file".into()))?;
-        BackupReader::open(BufReader::new(&file)).map_err(invalid)
+        BackupReader::open(&file).map_err(invalid)
     };
 
     // Validate the whole file first, so that an invalid file changes nothing in the cluster.

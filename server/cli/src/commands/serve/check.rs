@@ -43,11 +43,10 @@ pub struct Args {
 pub fn execute(args: Args) -> Result<(), Failure> {
     let path = args.file.display();
     let wrong = |problem: String| Failure::Usage(format!("{path}: {problem}"));
-    let text = raftlock::small_file::read_to_string(&args.file)
-        .map_err(|error| wrong(error.to_string()))?;
+    let text = raftlock_server::read_text(&args.file).map_err(|error| wrong(error.to_string()))?;
 
     // No TOML document starts with a brace.
-    let is_json = text.trim_start_matches('\u{feff}').trim_start().starts_with('{');
+    let is_json = text.trim_start().starts_with('{');
     if is_json && args.may.is_empty() {
         let keys = KeySet::parse(&text).map_err(wrong)?;
         for why in &keys.skipped {

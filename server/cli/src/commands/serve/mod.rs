@@ -73,8 +73,7 @@ pub fn execute(args: Args, unknown: &[String]) -> Result<(), Failure> {
     let Some(path) = path else { return start(ServeSettings::default(), settings, None, unknown) };
 
     let wrong = |error: String| Failure::Usage(format!("--config {}: {error}", path.display()));
-    let text =
-        raftlock::small_file::read_to_string(&path).map_err(|error| wrong(error.to_string()))?;
+    let text = raftlock_server::read_text(&path).map_err(|error| wrong(error.to_string()))?;
     let file = settings::parse(&text).map_err(wrong)?;
     let empty = text.trim().is_empty().then_some(&*path);
 

@@ -37,12 +37,15 @@ async fn an_invalid_file_is_rejected_before_anything_changes() {
     ] {
         restore(&cluster, file).exits(1).complains(&[cause]);
     }
-    restore(&cluster, b"\xff\xfe{\0").exits(1).complains(&["UTF-16"]);
+    restore(&cluster, b"{\xff}").exits(1).complains(&["UTF-8"]);
     assert_eq!(run(&cluster, "list --json").json(), json!([]));
     assert_ne!(run(&cluster, "limits --json").json()["sessions_max"], 123_456_789);
 
     let from_windows = format!("\u{feff}{}\r\n", good.replace('\n', "\r\n"));
     assert!(restore(&cluster, from_windows).exits(0).stdout.contains("300 restored"));
+    let from_powershell = crate::inputs::utf_16(&good.replace("job:", "jöb:"));
+    assert!(restore(&cluster, from_powershell).exits(0).stdout.contains("300 restored"));
+    assert_eq!(run(&cluster, "list jöb: --json").json()[0]["name"], "jöb:000000");
 }
 
 #[tokio::test]
