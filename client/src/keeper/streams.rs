@@ -504,7 +504,7 @@ impl ServerStreams {
             self.endpoints.set_dialing(&target, false);
         }
 
-        let may_switch = need.lease.is_none();
+        let may_switch = need.lease.is_none() && !self.dialer.cluster.is_used_by_reader();
         let checked = result.and_then(|accepted| {
             self.dialer.check_cluster(&mut self.endpoints, &target, *accepted, may_switch)
         });

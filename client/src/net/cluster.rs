@@ -10,6 +10,9 @@ pub(crate) struct KnownCluster {
     state: Mutex<State>,
     /// Whether the keeper has a session or a stream. The reader then cannot change the cluster ID.
     is_used_by_keeper: AtomicBool,
+    /// Whether the reader has a working connection. Nothing can then change the cluster ID, so that
+    /// one wiped server behind a load balancer does not outvote that connection.
+    is_used_by_reader: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -47,6 +50,14 @@ impl KnownCluster {
 
     pub(crate) fn set_used_by_keeper(&self, is_used: bool) {
         self.is_used_by_keeper.store(is_used, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_used_by_reader(&self) -> bool {
+        self.is_used_by_reader.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_used_by_reader(&self, is_used: bool) {
+        self.is_used_by_reader.store(is_used, Ordering::Relaxed);
     }
 
     pub(crate) fn keepers_address(&self) -> Option<String> {

@@ -168,6 +168,7 @@ impl Pool {
             (Some(_), _) => return,
         };
         connection.leaving.send_replace(Some(Leaving { cause, opened }));
+        self.publish_use(&self.state());
         self.wake.notify_one();
     }
 
@@ -175,7 +176,9 @@ impl Pool {
     pub(super) fn stay(&self, connection: &Connection) {
         if connection.is_suspect() {
             connection.leaving.send_replace(None);
-            self.state().search.endpoints.on_stream_working(&connection.target);
+            let mut state = self.state();
+            state.search.endpoints.on_stream_working(&connection.target);
+            self.publish_use(&state);
         }
     }
 
@@ -205,7 +208,14 @@ impl Pool {
         let mut state = self.state();
         state.connections.retain(|one| !Arc::ptr_eq(one, connection));
         state.search.on_removed(connection);
+        self.publish_use(&state);
         connection.abandoned.cancel();
+    }
+
+    /// Must be called whenever a connection is added or removed, or starts or stops leaving.
+    fn publish_use(&self, state: &State) {
+        let is_used = state.connections.iter().any(|one| !one.is_leaving());
+        self.dialer.cluster.set_used_by_reader(is_used);
     }
 
     /// Searches for a server until one is found, or the returned receiver is dropped.
@@ -243,9 +253,8 @@ impl Pool {
         result: Result<AcceptedStream, ServerFailure>,
     ) -> Option<(Arc<Connection>, Option<Attempt>)> {
         let mut state = self.state();
-        // One wiped server behind a load balancer must not outvote a connection that works.
-        let has_working_connection = state.connections.iter().any(|one| !one.is_leaving());
-        let may_switch = !has_working_connection && !self.dialer.cluster.is_used_by_keeper();
+        let known = &self.dialer.cluster;
+        let may_switch = !known.is_used_by_reader() && !known.is_used_by_keeper();
 
         let Some(accepted) = state.search.on_attempt_completed(&attempt, result, may_switch) else {
             if state.search.endpoints.is_never_accepted() {
@@ -271,6 +280,7 @@ impl Pool {
         let connection = Arc::new(Connection::new(conn, attempt.target, cluster));
         state.connections.push_front(connection.clone());
         state.is_requested = false;
+        self.publish_use(&state);
         self.opened.send_replace(opened + 1);
         Some((connection, leader))
     }

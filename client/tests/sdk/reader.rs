@@ -165,3 +165,14 @@ async fn a_read_does_not_switch_clusters_while_the_session_stream_works() {
     assert!(wiped.responses.lock().unwrap().revocations.is_empty());
     assert!(stream.grant(&client, "k", s(9.0), 5).await.is_held());
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_acquire_does_not_switch_clusters_while_the_readers_connection_works() {
+    let (net, _ours, client) = pair().await;
+    client.get("k").await.unwrap();
+
+    let mut wiped = net.server_of("a:1", "cluster-2");
+    wiped.serve_sessions(&Table::default());
+    let error = client.lock("k").wait(s(10.0)).await.unwrap_err();
+    assert!(error.to_string().contains("belongs to cluster cluster-2"), "{error}");
+}
