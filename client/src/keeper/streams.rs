@@ -598,7 +598,7 @@ impl ServerStreams {
         let leader = if self.has_opened { None } else { leader };
         let leader = leader.and_then(|leader| self.endpoints.known(&leader, &target));
         let old_reason = self.current.as_ref().and_then(|old| old.leaving.as_ref());
-        self.dialer.cluster.set_keepers_address(&target.address);
+        self.dialer.cluster.on_keeper_connected(&target.address);
         let stream = OpenStream {
             id,
             conn,

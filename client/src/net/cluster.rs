@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use tokio::sync::Notify;
+
 #[derive(Debug, Default)]
 pub(crate) struct KnownCluster {
     state: Mutex<State>,
@@ -13,6 +15,8 @@ pub(crate) struct KnownCluster {
     /// Whether the reader has a working connection. Nothing can then change the cluster ID, so that
     /// one wiped server behind a load balancer does not outvote that connection.
     is_used_by_reader: AtomicBool,
+    /// Notified when the keeper opens a stream, which ends the reader's backoff.
+    pub keeper_connected: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -64,8 +68,9 @@ impl KnownCluster {
         self.state().keepers_address.clone()
     }
 
-    pub(crate) fn set_keepers_address(&self, address: &str) {
+    pub(crate) fn on_keeper_connected(&self, address: &str) {
         self.state().keepers_address = Some(address.to_owned());
+        self.keeper_connected.notify_one();
     }
 
     pub(super) fn addresses_of(&self, name: &str) -> Option<Vec<String>> {

@@ -241,6 +241,12 @@ impl Pool {
         self.state().search.next_attempt(lookups)
     }
 
+    /// Waits until the keeper opens a stream, and then ends the search's backoff.
+    pub(super) async fn follow_keeper(&self) {
+        self.dialer.cluster.keeper_connected.notified().await;
+        self.state().search.on_keeper_connected();
+    }
+
     pub(super) fn on_looked_up(&self, result: LookedUp) {
         self.state().search.on_looked_up(result);
     }

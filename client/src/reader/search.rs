@@ -46,7 +46,7 @@ enum NextTry {
 
 /// Which endpoint to try first.
 enum Start {
-    /// The keeper's, because the reader has not connected yet.
+    /// The keeper's, because the reader has not connected yet, or the keeper has just reconnected.
     AtKeepers,
     /// That of the latest connection.
     At(String),
@@ -134,6 +134,14 @@ impl Search {
         }
     }
 
+    /// A holder's keeper retries far more often, so it is the first to notice that an outage is over.
+    pub(super) fn on_keeper_connected(&mut self) {
+        if matches!((self.next_try, &self.start), (NextTry::BackoffEnds(_), Start::InTurn)) {
+            self.restart();
+            self.start = Start::AtKeepers;
+        }
+    }
+
     /// See [`Lookups::awaited_until`].
     pub(super) fn awaited_dns_until(&self) -> Option<Instant> {
         self.lookups.awaited_until(&self.dialer, Instant::now())
@@ -204,6 +212,7 @@ impl Search {
                 self.start = Start::InTurn;
             }
             Start::At(address) if *address == target.address => self.start = Start::InTurn,
+            Start::AtKeepers => self.start = Start::InTurn,
             _ => {}
         }
 

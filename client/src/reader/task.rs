@@ -31,6 +31,7 @@ pub(super) async fn run(pool: Arc<Pool>) {
             }
             Some(_) = monitors.join_next() => {}
             () = pool.wake.notified() => {}
+            () = pool.follow_keeper() => {}
             () = until(pool.next_try()), if pool.is_searching() => {
                 // The calls may have been canceled during the backoff.
                 if pool.is_searching() {

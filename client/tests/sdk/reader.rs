@@ -176,3 +176,22 @@ async fn an_acquire_does_not_switch_clusters_while_the_readers_connection_works(
     let error = client.lock("k").wait(s(10.0)).await.unwrap_err();
     assert!(error.to_string().contains("belongs to cluster cluster-2"), "{error}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn after_an_outage_a_holders_reads_recover_with_its_session() {
+    for outage in [8.0, 9.0, 10.0] {
+        let (_net, mut server, client) = pair().await;
+        let mut stream = open_stream(&mut server, &client).await;
+        let _guard = stream.grant(&client, "held", s(60.0), 5).await;
+
+        server.set(State::Down);
+        drop(stream);
+        let _watch = client.watch("k");
+        sleep(s(outage)).await;
+
+        server.set(State::Up);
+        let recovered = Instant::now();
+        server.watch().await;
+        assert!(recovered.elapsed() < s(0.3), "{:?}", recovered.elapsed());
+    }
+}
