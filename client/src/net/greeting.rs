@@ -3,6 +3,8 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, ReadBuf, ReadHalf};
@@ -25,6 +27,7 @@ pub(super) struct GreetedReads {
     reads: ReadHalf<Connection>,
     /// The bytes so far, until the greeting is complete.
     greeting: Option<(Vec<u8>, oneshot::Sender<io::Result<Vec<u8>>>)>,
+    pub bytes_received: Arc<AtomicU64>,
     /// Signals, when dropped, that the connection has closed.
     _ends: DropGuard,
 }
@@ -35,7 +38,8 @@ impl GreetedReads {
         ends: DropGuard,
     ) -> (GreetedReads, oneshot::Receiver<io::Result<Vec<u8>>>) {
         let (sender, receiver) = oneshot::channel();
-        (GreetedReads { reads, greeting: Some((Vec::new(), sender)), _ends: ends }, receiver)
+        let greeting = Some((Vec::new(), sender));
+        (GreetedReads { reads, greeting, bytes_received: Arc::default(), _ends: ends }, receiver)
     }
 }
 
@@ -53,8 +57,10 @@ impl AsyncRead for GreetedReads {
             read => read,
         };
 
-        let Some((mut greeting, sender)) = self.greeting.take() else { return Poll::Ready(read) };
         let received = &buf.filled()[before..];
+        self.bytes_received.fetch_add(received.len() as u64, Ordering::Relaxed);
+
+        let Some((mut greeting, sender)) = self.greeting.take() else { return Poll::Ready(read) };
         greeting.extend(received);
 
         let is_partial_frame = greeting.starts_with(&[0]) && settings(&greeting).is_none();

@@ -5,6 +5,8 @@
 
 use std::future::ready;
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
@@ -58,9 +60,14 @@ pub(crate) struct Conn {
     pub closed: CancellationToken,
     /// How many concurrent HTTP/2 streams the server or proxy allows, if it has a limit.
     pub streams_max: Option<u32>,
+    bytes_received: Arc<AtomicU64>,
 }
 
 impl Conn {
+    pub(crate) fn bytes_received(&self) -> u64 {
+        self.bytes_received.load(Ordering::Relaxed)
+    }
+
     fn client(&self) -> RaftLockClient<ServerChannel> {
         RaftLockClient::new(self.channel.clone())
             .max_decoding_message_size(2 * SESSION_RESPONSE_BYTES_MAX)
@@ -101,7 +108,7 @@ impl Connector {
         let connection =
             (self.dial)(target.clone()).await.map_err(ServerFailure::from_connecting)?;
         let greeted = greet(connection, &target.name, PING_INTERVAL, PING_TIMEOUT).await;
-        let Greeted { channel, closed, streams_max } =
+        let Greeted { channel, closed, streams_max, bytes_received } =
             greeted.map_err(ServerFailure::from_connecting)?;
 
         Ok(Conn {
@@ -109,6 +116,7 @@ impl Connector {
             bare: channel,
             closed,
             streams_max,
+            bytes_received,
         })
     }
 
@@ -182,6 +190,7 @@ struct Greeted {
     channel: Channel,
     closed: CancellationToken,
     streams_max: Option<u32>,
+    bytes_received: Arc<AtomicU64>,
 }
 
 /// Starts HTTP/2 and waits for the remote end's greeting (`greeting.rs`). No call is sent before
@@ -204,6 +213,7 @@ async fn greet(
     let closed = CancellationToken::new();
     let (reads, writes) = tokio::io::split(connection);
     let (reads, received) = GreetedReads::new(reads, closed.clone().drop_guard());
+    let bytes_received = reads.bytes_received.clone();
     let mut connection = Some(TokioIo::new(tokio::io::join(reads, writes)));
 
     // tonic calls the connector again after the connection closes. That call fails, so tonic never
@@ -225,7 +235,12 @@ async fn greet(
     greeting::check(&first_bytes)?;
 
     let streams_max = greeting::streams_max(&first_bytes);
-    Ok(Greeted { channel: channel.map_err(|error| failed(&error))?, closed, streams_max })
+    Ok(Greeted {
+        channel: channel.map_err(|error| failed(&error))?,
+        closed,
+        streams_max,
+        bytes_received,
+    })
 }
 
 /// Sends a gRPC health check, which needs no permission and no commit. Returns `false` if the

@@ -23,6 +23,9 @@ const IDLE_LIMIT: Duration = Duration::from_secs(60);
 /// restart at most this often, even if a proxy retires connections faster.
 const GRACE: Duration = Duration::from_secs(1);
 
+/// More than the pings and window updates that a proxy sends while its server is frozen.
+const DATA_BYTES_MIN: u64 = 1_024;
+
 pub(super) async fn monitor(pool: Arc<Pool>, connection: Arc<Connection>) {
     tokio::select! {
         biased;
@@ -87,10 +90,13 @@ async fn check_until_unused(pool: &Pool, connection: &Connection) {
 
 async fn check(pool: &Pool, connection: &Connection) {
     let sent = Instant::now();
+    let bytes_before = connection.conn.bytes_received();
     let mut check = pin!(timeout(DIAL_LIMIT, check_health(connection.conn.channel.clone())));
     let health = match timeout(PROBE_DELAY, &mut check).await {
         Ok(health) => health,
         Err(_) if connection.activity().served_at > Some(sent) => return,
+        // The response may be queued behind a large one on a slow link.
+        Err(_) if connection.conn.bytes_received() > bytes_before + DATA_BYTES_MIN => return,
         Err(_) => {
             // The check stays in flight, because a late response clears the suspicion.
             pool.leave(connection, Cause::Suspect);

@@ -1,6 +1,7 @@
 //! Tests the connection for reads and watches: when it opens and closes, and where it leads.
 
 use raftlock::{Client, ErrorKind, EventFilter, EventReceiver};
+use raftlock_proto::v1::GetLockResponse;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
@@ -194,4 +195,16 @@ async fn after_an_outage_a_holders_reads_recover_with_its_session() {
         server.watch().await;
         assert!(recovered.elapsed() < s(0.3), "{:?}", recovered.elapsed());
     }
+}
+
+/// The health check's response is queued behind the read's.
+#[tokio::test(start_paused = true)]
+async fn a_large_response_on_a_slow_link_is_not_mistaken_for_a_frozen_server() {
+    let (net, server, client) = pair().await;
+    server.set(State::Narrow);
+    let large = GetLockResponse { resource_id: "x".repeat(150_000), ..Default::default() };
+    server.responses.lock().unwrap().locks = vec![Ok(large)].into();
+
+    client.get("k").await.unwrap();
+    assert_eq!(net.dials("a:1"), 1);
 }

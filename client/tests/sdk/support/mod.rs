@@ -22,7 +22,7 @@ use raftlock_proto::v1::session_event::Event;
 use raftlock_proto::v1::session_op::Op;
 use raftlock_proto::v1::ticket_outcome::Outcome;
 use raftlock_proto::{CLUSTER_ID_KEY, LEADER_KEY, SESSION_REQUEST_BYTES_MAX, v1};
-use tokio::io::DuplexStream;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -65,6 +65,23 @@ pub enum State {
     Frozen,
     /// New connections take this long.
     Slow(Duration),
+    /// New connections carry 80 kB per second to the client.
+    Narrow,
+}
+
+/// Limits what the connection receives to 80 kB per second.
+fn narrow(connection: DuplexStream) -> Connection {
+    let (mut from_server, to_server) = tokio::io::split(connection);
+    let (reads, mut to_client) = tokio::io::duplex(1 << 20);
+    tokio::spawn(async move {
+        let mut packet = [0; 800];
+        while let Ok(length @ 1..) = from_server.read(&mut packet).await
+            && to_client.write_all(&packet[..length]).await.is_ok()
+        {
+            tokio::time::sleep(s(0.01)).await;
+        }
+    });
+    Box::new(tokio::io::join(reads, to_server))
 }
 
 impl Net {
@@ -95,6 +112,11 @@ impl Net {
                     let (ours, theirs) = tokio::io::duplex(1 << 20);
                     port.incoming.send(Ok(theirs)).map_err(|_| io::ErrorKind::ConnectionRefused)?;
                     return Ok(Box::new(ours));
+                }
+                State::Narrow => {
+                    let (ours, theirs) = tokio::io::duplex(1 << 20);
+                    port.incoming.send(Ok(theirs)).map_err(|_| io::ErrorKind::ConnectionRefused)?;
+                    return Ok(narrow(ours));
                 }
                 State::Frozen => {
                     let (ours, theirs) = tokio::io::duplex(1 << 20);
