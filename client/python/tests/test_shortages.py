@@ -16,9 +16,11 @@ def test_a_thread_without_descriptors_learns_of_a_loss_and_can_release(servers: 
 import resource
 kept, expiring = client.lock(name).acquire(), client.lock(name + "/short", ttl={SHORT_TTL}, auto_renew=False).acquire()
 if not {has_idle_doorbell}: raftlock._doorbell.current_pool().idle.clear()
-resource.setrlimit(resource.RLIMIT_NOFILE, (3, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
 is_lost = expiring.wait_until_lost()
 kept.release()
+resource.setrlimit(resource.RLIMIT_NOFILE, limits)  # A read opens its own connection.
 print(is_lost, not client.get(name).holders)
 """
     program = Program(source, name)
