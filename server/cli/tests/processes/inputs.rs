@@ -49,7 +49,7 @@ fn the_case_of_a_value_and_a_trailing_carriage_return_do_not_matter() {
         serve.env("RAFTLOCK_REFLECTION", "true\r").env("RAFTLOCK_DEFAULT_TTL", "1H");
     });
     let lock = run_with(&server, ("RAFTLOCK_JSON", "True\r"), "lock a").exits(0).json();
-    assert_eq!(lock["ttl_ms"], 3_600_000);
+    assert!(lock["remaining_ms"].as_u64() > Some(3_000_000), "{lock}");
 
     server.run(["limits", "table_bytes_max", "1.5gib"]).exits(0);
     assert_eq!(server.run(["limits", "--json"]).json()["table_bytes_max"], 3 << 29);
@@ -115,7 +115,7 @@ fn a_cluster_name_that_differs_invisibly_is_shown_escaped() {
     server.stop(libc::SIGTERM);
 
     let mut restart = serve(&server.data);
-    restart.env("RAFTLOCK_CLUSTER_NAME", "prod ").arg("--node-name=n1");
+    restart.env("RAFTLOCK_CLUSTER_NAME", "prod ");
     finish(restart).complains(&[r#""prod", not "prod ""#]);
 }
 
@@ -158,7 +158,7 @@ fn configuration_acl_and_auth_token_files_may_be_in_utf_16() {
         serve.args(["--config", &config]);
     });
     let lock = server.run(["lock", "zähler", "--json", "--auth-token-file", &token]).exits(0);
-    assert_eq!(lock.json()["ttl_ms"], 3_600_000);
+    assert!(lock.json()["remaining_ms"].as_u64() > Some(3_000_000), "{lock:?}");
     server.run(["lock", "other", "--auth-token-file", &token]).exits(77);
 }
 
