@@ -159,8 +159,11 @@ final class Tls {
                                 .getSocketFactory()
                                 .createSocket(socket, address, endpoint.port(), true);
         var parameters = new SSLParameters(null, new String[] {"TLSv1.3"});
-        parameters.setEndpointIdentificationAlgorithm("HTTPS");
-        if (name != null) {
+        if (name == null) {
+            parameters.setEndpointIdentificationAlgorithm("HTTPS");
+        } else if (!name.contains("_")) {
+            // The JDK rejects underscores, which Compose names have. `checkName` covers all names.
+            parameters.setEndpointIdentificationAlgorithm("HTTPS");
             parameters.setServerNames(List.of(new SNIHostName(name)));
         }
         secured.setSSLParameters(parameters);

@@ -7,6 +7,8 @@ import static raftlock.FakeServer.NO;
 
 import raftlock.RaftLockException.Kind;
 
+import java.net.InetAddress;
+import java.net.Socket;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.nio.file.StandardCopyOption;
@@ -14,6 +16,9 @@ import java.time.Duration;
 import java.util.List;
 import java.util.Map;
 import java.util.Optional;
+import java.util.concurrent.FutureTask;
+
+import javax.net.ssl.SSLException;
 
 /** Validation of client and lock options, and reloading of credential files. */
 final class SettingsChecks {
@@ -191,6 +196,31 @@ final class SettingsChecks {
         long began = Background.now();
         fails(Kind.UNAVAILABLE, "no leader", () -> client.get("a"));
         equal(true, Background.now() - began >= 7_000);
+    }
+
+    static void tlsChecksAHostNameWithAnUnderscore(FakeServer unused) throws Exception {
+        var all = Files.createTempDirectory("tls").resolve("certs");
+        var cert = new ProcessBuilder("raftlock", "cert", all.toString(), "--node", "n_1");
+        equal(0, cert.start().waitFor());
+        var tls = Tls.read(all.resolve("n_1"), null);
+
+        equal("accepted", handshake(tls, "n_1"));
+        equal("server certificate is not valid for n_2", handshake(tls, "n_2"));
+    }
+
+    /** Connects to a server that has the same certificate. Returns "accepted", or the error. */
+    private static String handshake(Tls tls, String host) throws Exception {
+        var loopback = InetAddress.getLoopbackAddress();
+        var factory = tls.context(new Endpoint(host, 0), null).getServerSocketFactory();
+        try (var listener = factory.createServerSocket(0, 1, loopback);
+                var socket = new Socket(loopback, listener.getLocalPort());
+                var accepted = listener.accept()) {
+            new Thread(new FutureTask<>(() -> accepted.getInputStream().read())).start();
+            tls.handshake(socket, new Endpoint(host, listener.getLocalPort())).close();
+            return "accepted";
+        } catch (SSLException error) {
+            return error.getCause().getMessage();
+        }
     }
 
     static void tlsFilesAreCheckedAndReadAgain(FakeServer server) throws Exception {
