@@ -6,17 +6,19 @@
 //! triggered it, because the gateway may have none of its own.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use raftlock::environment::{ConnectTarget, DIAL_LIMIT, HEAD_START, REDIAL_DELAY};
 use raftlock::single_server::{SURVEY_LIMIT, SingleServerCheck};
 use raftlock_proto::{CLUSTER_ID_KEY, LEADER_KEY};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
 use super::link::{
@@ -216,26 +218,53 @@ impl Servers {
         credentials: &Credentials,
         followers: &mpsc::Sender<Arc<Link>>,
     ) -> Found {
-        let mut endpoints = FuturesUnordered::new();
-        for name in &self.endpoints {
-            endpoints.push(async move {
-                loop {
-                    let mut addresses = FuturesUnordered::new();
-                    for target in self.resolve(name).await {
-                        addresses.push(self.await_leadership(target, credentials, followers));
-                    }
-                    match addresses.next().await {
-                        Some(found) => return found,
-                        None => sleep(HEAD_START).await,
-                    }
-                }
-            });
-        }
-
+        let search = |name| self.find_leader_at(name, credentials, followers);
+        let mut endpoints: FuturesUnordered<_> =
+            self.endpoints.iter().map(String::as_str).map(search).collect();
         endpoints
             .next()
             .await
             .unwrap_or_else(|| Err(Rejection::NoLeader("the gateway has no endpoints".to_owned())))
+    }
+
+    /// Polls all addresses of one endpoint. Keeps resolving it, because a server may restart at a
+    /// new address.
+    async fn find_leader_at(
+        &self,
+        name: &str,
+        credentials: &Credentials,
+        followers: &mpsc::Sender<Arc<Link>>,
+    ) -> Found {
+        let mut lookup = self.resolve(name).boxed();
+        let mut polls = FuturesUnordered::new();
+        // Dropping an address's guard cancels its poll.
+        let mut guards = BTreeMap::new();
+
+        loop {
+            let targets = tokio::select! {
+                Some(ended) = polls.next() => match ended {
+                    Some(found) => return found,
+                    None => continue,
+                },
+                targets = &mut lookup => targets,
+            };
+
+            // A failed lookup cancels nothing.
+            if !targets.is_empty() {
+                guards.retain(|address, _| targets.iter().any(|target| target.address == *address));
+            }
+            for target in targets {
+                if let Entry::Vacant(entry) = guards.entry(target.address.clone()) {
+                    let token = CancellationToken::new();
+                    entry.insert(token.clone().drop_guard());
+                    let poll = self.await_leadership(target, credentials, followers);
+                    polls.push(token.run_until_cancelled_owned(poll));
+                }
+            }
+
+            let pause = if guards.is_empty() { HEAD_START } else { REDIAL_DELAY };
+            lookup = sleep(pause).then(|()| self.resolve(name)).boxed();
+        }
     }
 
     async fn await_leadership(

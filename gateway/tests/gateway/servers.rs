@@ -187,3 +187,26 @@ async fn a_partitioned_gateway_fails_health_checks_and_recovers() {
     eventually("PING succeeds", async || (ping().await == "PONG").then_some(())).await;
     assert!(!checker.ask("SENTINEL masters").await.contains("s_down"));
 }
+
+#[tokio::test]
+async fn a_search_finds_a_server_at_its_new_address() {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.configs[0].listen.clone();
+    let old = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let resolved =
+        std::sync::Arc::new(std::sync::Mutex::new(old.local_addr().unwrap().to_string()));
+
+    let mut settings = raftlock_redis::Settings::new(vec!["server.test:1".to_owned()]);
+    settings.listen = "127.0.0.1:0".to_owned();
+    let record = resolved.clone();
+    settings.environment.resolve = Some(std::sync::Arc::new(move |_| {
+        Box::pin(std::future::ready(Ok(vec![record.lock().unwrap().clone()])))
+    }));
+    let mut redis = Redis::connect(&start(settings).await).await;
+
+    let moves = async {
+        let _silent = old.accept().await.expect("the gateway dials the old address");
+        *resolved.lock().unwrap() = address;
+    };
+    tokio::join!(redis.check("SET k v NX EX 600 => OK"), moves);
+}
