@@ -32,6 +32,7 @@ pub enum HttpListen {
 
 /// A server's configuration. Start with [`Config::new`] and override the fields you need.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct Config {
     /// The server's name, shown in logs and in `raftlock members`. A replacement server may reuse
     /// its predecessor's name.
@@ -52,6 +53,9 @@ pub struct Config {
     pub peer_listen: String,
     /// The address that other servers use to reach this server, if different from `peer_listen`.
     pub peer_advertise: Option<String>,
+    /// The host that replaces a wildcard, such as 0.0.0.0, in the addresses that this server
+    /// advertises. With `None`, it is `node_name`.
+    pub host: Option<String>,
     /// The HTTP port for `/livez`, `/readyz` and `/metrics`. It does not expose lock names.
     pub http_listen: HttpListen,
     /// The certificate directory, used for all ports: `ca.crt`, `tls.crt`, `tls.key` and optionally
@@ -65,6 +69,9 @@ pub struct Config {
     /// The ACL file, described in `docs/operations/authorization.md`. You can replace it without a
     /// restart. Without an ACL file, every client can use every lock.
     pub auth: Option<PathBuf>,
+    /// The issuers whose JWTs the server verifies. Requires an ACL file, which maps each JWT to
+    /// a principal.
+    pub jwks: Vec<IssuerKeys>,
     /// Allow listening without TLS on addresses that other hosts can reach. Use this only on a
     /// trusted network.
     pub insecure: bool,
@@ -83,6 +90,8 @@ pub struct Config {
     /// The target number of voters in a cluster that this server bootstraps. Must be odd: 3 voters
     /// tolerate one failure, 5 tolerate two.
     pub voters: u32,
+    /// Lead only when no other server can. Use this for a tiebreaker in a distant region.
+    pub last_resort_leader: bool,
     /// The initial limits of a cluster that this server bootstraps. Limits are replicated, so an
     /// existing cluster keeps its own; change them with `raftlock limits`.
     pub limits: Limits,
@@ -96,6 +105,10 @@ pub struct Config {
     /// cluster after a split brain, so that the previous cluster's leases expire first. Zero
     /// disables takeover. Ignored on ordinary restarts.
     pub grant_after: Duration,
+    /// The number of threads for Raft and client connections, from 1 to 256. The runtime that
+    /// starts the server counts as the first one, and runs Raft. The others serve client
+    /// connections. With 1, that runtime also serves the clients.
+    pub threads: usize,
     /// Take a snapshot after this many bytes of log. Each entry counts as at least 1 KiB. Larger
     /// values slow down restarts; smaller values cause more disk writes.
     pub snapshot_log_bytes: u64,
@@ -159,6 +172,10 @@ pub const VOTERS_MAX: u32 = 9;
 /// The default number of voters in a new cluster. A cluster with fewer servers has fewer voters.
 pub const VOTERS_DEFAULT: u32 = 5;
 
+/// The upper bound of `threads`. Raft's single thread is the bottleneck long before this, so a
+/// larger number is probably a typo.
+const THREADS_MAX: usize = 256;
+
 /// The default minimum election timeout.
 const ELECTION_MIN: Duration = Duration::from_millis(300);
 
@@ -191,19 +208,23 @@ impl Config {
             advertise: None,
             peer_listen: format!("127.0.0.1:{PEER_PORT}"),
             peer_advertise: None,
+            host: None,
             http_listen: HttpListen::Off,
             tls: None,
             tls_optional: false,
             auth: None,
+            jwks: Vec::new(),
             insecure: false,
             cluster_name: "raftlock".to_owned(),
             seeds: Vec::new(),
             bootstrap_expect: None,
             voters: VOTERS_DEFAULT,
+            last_resort_leader: false,
             limits: Limits::standard(),
             default_ttl: Duration::from_secs(30),
             token_floor: 0,
             grant_after: Duration::ZERO,
+            threads: 1,
             snapshot_log_bytes: 64 << 20,
             heartbeat: Duration::from_millis(60),
             election_min: ELECTION_MIN,
@@ -353,7 +374,34 @@ impl Config {
             );
         }
 
+        if !(1..=THREADS_MAX).contains(&self.threads) {
+            let problem = format!("must be between 1 and {THREADS_MAX}, got {}", self.threads);
+            return wrong("threads", problem);
+        }
+
+        if !self.jwks.is_empty() && self.auth.is_none() {
+            let problem = "requires `auth`, because the ACL file maps each JWT to a principal";
+            return wrong("jwks", problem.into());
+        }
+        let mut issuers = BTreeSet::new();
+        if let Some(keys) = self.jwks.iter().find(|keys| !issuers.insert(&keys.issuer)) {
+            let issuer = &keys.issuer;
+            let problem =
+                format!("issuer {issuer:?} is listed twice: put all of its keys in one file");
+            return wrong("jwks", problem);
+        }
+
         Ok(())
+    }
+
+    /// The address to advertise for a port that is bound to `listening`.
+    pub(crate) fn without_wildcard(&self, listening: &str) -> String {
+        match listening.rsplit_once(':') {
+            Some(("0.0.0.0" | "[::]", port)) => {
+                format!("{}:{port}", self.host.as_ref().unwrap_or(&self.node_name))
+            }
+            _ => listening.to_owned(),
+        }
     }
 
     /// The seed addresses, with default ports added and duplicates removed.
@@ -401,6 +449,26 @@ mod tests {
         for invalid in ["jwks.json", "=jwks.json", "https://a.example.com="] {
             assert!(invalid.parse::<IssuerKeys>().expect_err(invalid).contains("ISSUER=FILE"));
         }
+    }
+
+    #[test]
+    fn issuers_need_an_acl_file_and_are_listed_once() {
+        let mut config = Config::new("n1", "data");
+        config.jwks.push("a=1.json".parse().expect("valid"));
+        assert!(config.validate().expect_err("no ACL file").problem.contains("`auth`"));
+        config.auth = Some("auth.toml".into());
+        assert_eq!(config.validate(), Ok(()));
+        config.jwks.push("a=2.json".parse().expect("valid"));
+        assert!(config.validate().expect_err("a duplicate").problem.contains("twice"));
+    }
+
+    #[test]
+    fn a_wildcard_is_advertised_as_the_host_or_else_as_the_servers_name() {
+        let mut config = Config::new("n1", "data");
+        assert_eq!(config.without_wildcard("0.0.0.0:7000"), "n1:7000");
+        config.host = Some("h1".into());
+        assert_eq!(config.without_wildcard("[::]:7000"), "h1:7000");
+        assert_eq!(config.without_wildcard("10.0.0.1:7000"), "10.0.0.1:7000");
     }
 
     #[test]

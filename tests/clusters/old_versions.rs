@@ -9,7 +9,6 @@ use raftlock_harness::cluster::{TestCluster, soon};
 use raftlock_proto::v1::admin_client::AdminClient;
 use raftlock_proto::v1::change_members_request::Change;
 use raftlock_proto::v1::{ChangeMembersRequest, LockRequest, RenewRequest};
-use raftlock_server::config::Config;
 use raftlock_server::node::{Environment, Node, NodeError};
 
 use crate::raw::lock;
@@ -98,19 +97,17 @@ async fn a_leader_stops_instead_of_upgrading_a_cluster_with_a_running_old_member
 async fn a_new_server_refuses_an_old_seed_only_if_it_has_the_same_cluster_name() {
     let (cluster, _) = old_cluster(1).await;
     let dir = tempfile::tempdir().unwrap();
-    let config = Config {
-        node_name: "new".into(),
-        data_dir: dir.path().into(),
-        listen: "127.0.0.1:0".into(),
-        peer_listen: "127.0.0.1:0".into(),
-        seeds: cluster.peers(),
-        ..cluster.configs[0].clone()
-    };
+    let mut config = cluster.configs[0].clone();
+    config.node_name = "new".into();
+    config.data_dir = dir.path().into();
+    config.listen = "127.0.0.1:0".into();
+    config.peer_listen = "127.0.0.1:0".into();
+    config.seeds = cluster.peers();
 
     let error = Node::start(config.clone(), Environment::default()).await.err().unwrap();
     assert!(matches!(error, NodeError::PeerTooOld(_)), "{error}");
 
-    let other = Config { cluster_name: "other".into(), ..config };
-    Node::start(other, Environment::default()).await.unwrap().shutdown().await;
+    config.cluster_name = "other".into();
+    Node::start(config, Environment::default()).await.unwrap().shutdown().await;
     cluster.end().await;
 }

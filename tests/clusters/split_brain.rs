@@ -70,7 +70,7 @@ impl Hosts {
     /// Runs a server as a single-server cluster, acquires and releases `locks` locks to lengthen
     /// its log, and stops it.
     async fn run_alone(&mut self, at: usize, locks: usize) {
-        let config = Config { seeds: Vec::new(), ..self.configs[at].clone() };
+        let config = with_seeds(&self.configs[at], Vec::new());
         let mut alone = TestCluster::launch(config).await;
         let server = alone.node(0);
         server.ready().await;
@@ -204,7 +204,7 @@ async fn only_one_of_three_clones_of_a_single_server_serves() {
 /// fencing token, which is higher than all of n2's.
 async fn split_brain() -> (Hosts, u64) {
     let mut hosts = Hosts::new(2).await;
-    let config = Config { seeds: Vec::new(), ..hosts.configs[1].clone() };
+    let config = with_seeds(&hosts.configs[1], Vec::new());
     let mut kept =
         TestCluster::of(vec![config], |_, environment| Environment { rules: 2..=2, ..environment })
             .await;
@@ -350,8 +350,7 @@ async fn the_timeout_for_a_seed_starts_after_its_dns_lookup() {
     let resolved = Instant::now() + Duration::from_secs(3);
     let environment =
         move |_, environment| Environment { net: Arc::new(SlowResolver(resolved)), ..environment };
-    let mut slow =
-        TestCluster::of(vec![Config { seeds, ..hosts.configs[0].clone() }], environment).await;
+    let mut slow = TestCluster::of(vec![with_seeds(&hosts.configs[0], seeds)], environment).await;
     slow.restart(0).await;
     slow.ready().await;
     assert!(resolved.elapsed() >= Duration::from_secs(4), "{:?}", resolved.elapsed());
@@ -400,4 +399,10 @@ async fn a_cluster_keeps_serving_when_another_cluster_uses_a_seed_address() {
     }
     assert_eq!(hosts.node(0).status().members.len(), 3);
     hosts.end().await;
+}
+
+fn with_seeds(config: &Config, seeds: Vec<String>) -> Config {
+    let mut config = config.clone();
+    config.seeds = seeds;
+    config
 }

@@ -53,11 +53,10 @@ impl Verifying {
             (directory.path().join("auth.toml"), directory.path().join("jwks.json"));
         replace_file(&acl_path, &format!("[payments]\n{}\nlock = ['*']", acl_rule(ISSUER)));
         publish(&jwks, keys);
-        let config = Config { auth: Some(acl_path), ..Config::new("n1", "data") };
-        let issuers = [IssuerKeys { issuer: ISSUER.to_owned(), file: jwks.clone() }];
+        let issuers = vec![IssuerKeys { issuer: ISSUER.to_owned(), file: jwks.clone() }];
+        let config = Config { auth: Some(acl_path), jwks: issuers, ..Config::new("n1", "data") };
         let clock = Arc::new(SettableClock(AtomicU64::new(START)));
-        let acl =
-            Acl::open_with(&config, &issuers, clock.clone()).expect("valid").expect("an ACL file");
+        let acl = Acl::open(&config, clock.clone()).expect("valid").expect("an ACL file");
         let reloading = acl.clone();
         tokio::spawn(async move { reloading.jwts.keep_current(true).await });
         Verifying { acl, clock, jwks, _directory: directory }

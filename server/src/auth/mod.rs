@@ -49,8 +49,8 @@ pub use requester::Requester;
 pub use requests::{Guarded, LockScope};
 pub use stream_quota::QuotaSlot;
 
-use crate::config::{Config, ConfigError, IssuerKeys};
-use crate::system::clock::{Clock, SystemClock};
+use crate::config::{Config, ConfigError};
+use crate::system::clock::Clock;
 pub use crate::system::log_throttle::AUDIT;
 use crate::system::log_throttle::LogThrottle;
 use crate::system::reload_timer::{READ_INTERVAL, ReloadTimer};
@@ -151,18 +151,8 @@ pub struct Acl {
 
 impl Acl {
     /// Loads the ACL. Returns `None` if all clients have unrestricted access: there is no ACL file,
-    /// and TLS is off or optional.
-    pub fn open(config: &Config) -> Result<Option<Arc<Acl>>, ConfigError> {
-        Acl::open_with(config, &[], SystemClock::shared())
-    }
-
-    /// Like [`Acl::open`], and also accepts the JWTs of `issuers`. `clock` decides when
-    /// they expire.
-    pub fn open_with(
-        config: &Config,
-        issuers: &[IssuerKeys],
-        clock: Arc<dyn Clock>,
-    ) -> Result<Option<Arc<Acl>>, ConfigError> {
+    /// and TLS is off or optional. `clock` decides when JWTs expire.
+    pub fn open(config: &Config, clock: Arc<dyn Clock>) -> Result<Option<Arc<Acl>>, ConfigError> {
         let needs_certificate = config.tls.is_some() && !config.tls_optional;
         let file = match &config.auth {
             Some(path) => AclFile::read(path, &config.cluster_name)
@@ -181,7 +171,7 @@ impl Acl {
             reload_timer: ReloadTimer::default(),
             unauthenticated_log: LogThrottle::default(),
             slots: QuotaSlots::default(),
-            jwts: JwtVerifier::open(issuers, clock),
+            jwts: JwtVerifier::open(&config.jwks, clock),
         })))
     }
 
@@ -329,7 +319,7 @@ impl Acl {
             reload_timer: ReloadTimer::default(),
             unauthenticated_log: LogThrottle::default(),
             slots: QuotaSlots::default(),
-            jwts: JwtVerifier::open(&[], SystemClock::shared()),
+            jwts: JwtVerifier::open(&[], crate::system::clock::SystemClock::shared()),
         })
     }
 

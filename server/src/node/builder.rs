@@ -6,8 +6,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::config::{Config, ConfigError, HttpListen, IssuerKeys, port_of};
-use crate::node::{Environment, ExtraConfig, Node, NodeError};
+use crate::config::{Config, ConfigError, HttpListen, IssuerKeys};
+use crate::node::{Environment, Node, NodeError};
 use crate::system::host::host_name;
 
 /// Configures a server embedded in your application. Create one with [`Node::builder`], then call
@@ -49,7 +49,6 @@ use crate::system::host::host_name;
 #[must_use = "a builder does nothing until you call `start`"]
 pub struct NodeBuilder {
     config: Config,
-    extra: ExtraConfig,
     name: Option<String>,
     voters: Option<u32>,
     environment: Environment,
@@ -61,13 +60,7 @@ impl Node {
         let mut config = Config::new("", "");
         config.public_port = false;
         config.peer_listen.clear();
-        NodeBuilder {
-            config,
-            extra: ExtraConfig::default(),
-            name: None,
-            voters: None,
-            environment: Environment::default(),
-        }
+        NodeBuilder { config, name: None, voters: None, environment: Environment::default() }
     }
 }
 
@@ -159,14 +152,14 @@ impl NodeBuilder {
     /// Accepts JWTs from this issuer, verified with the keys in its JWKS file. Call it once per
     /// issuer. Requires an [ACL file](NodeBuilder::auth), which maps each JWT to a principal.
     pub fn jwks(mut self, issuer: impl Into<String>, file: impl Into<PathBuf>) -> NodeBuilder {
-        self.extra.jwks.push(IssuerKeys { issuer: issuer.into(), file: file.into() });
+        self.config.jwks.push(IssuerKeys { issuer: issuer.into(), file: file.into() });
         self
     }
 
     /// Makes this server lead only when no other server can. Use this for a tiebreaker in a
     /// distant region.
     pub fn last_resort_leader(mut self) -> NodeBuilder {
-        self.extra.last_resort_leader = true;
+        self.config.last_resort_leader = true;
         self
     }
 
@@ -278,7 +271,7 @@ impl NodeBuilder {
     /// Dropping the future stops whatever has been started.
     pub async fn start(self) -> Result<Node, NodeError> {
         let config = self.config()?;
-        let started = Node::start_embedded(config, self.extra, self.environment).await;
+        let started = Node::start_on_its_own_runtime(config, self.environment).await;
         started.map_err(|error| match error {
             NodeError::Listen { field, address, source } => {
                 NodeError::Listen { field: method(field), address, source }
@@ -302,34 +295,10 @@ impl NodeBuilder {
         // Several servers may run on one host: the port tells them apart.
         let port = config.peer_listen.rsplit_once(':').map_or("", |(_, port)| port);
         config.node_name = self.name.clone().unwrap_or_else(|| format!("{}-{port}", host_name()));
-        if config.peer_advertise.is_none() {
-            config.peer_advertise = behind_wildcard("bind", &config.peer_listen)?;
-        }
-        if config.public_port && config.advertise.is_none() {
-            config.advertise = behind_wildcard("listen", &config.listen)?;
-        }
+        config.host = Some(host_name());
 
         config.validate().map_err(|error| ConfigError { field: method(error.field), ..error })?;
         Ok(config)
-    }
-}
-
-/// The address to advertise for a wildcard address: the host's name. `None` for any other address.
-fn behind_wildcard(field: &'static str, address: &str) -> Result<Option<String>, ConfigError> {
-    let wildcard = matches!(address.rsplit_once(':'), Some(("0.0.0.0" | "[::]", _)));
-    if !wildcard {
-        return Ok(None);
-    }
-
-    match port_of(address) {
-        None => Ok(None),
-        Some(0) => {
-            let problem =
-                "cannot advertise a wildcard address with port 0: specify a host or a port"
-                    .to_owned();
-            Err(ConfigError { field, problem })
-        }
-        Some(port) => Ok(Some(format!("{}:{port}", host_name()))),
     }
 }
 
@@ -412,7 +381,6 @@ mod tests {
     fn a_wildcard_address_is_advertised_with_the_host_name() {
         let config =
             good().insecure().bind("0.0.0.0:7946").listen("0.0.0.0:50051").config().expect("valid");
-        assert_eq!(config.peer_advertise, Some(format!("{}:7946", host_name())));
-        assert_eq!(config.advertise, Some(format!("{}:50051", host_name())));
+        assert_eq!(config.without_wildcard(&config.peer_listen), format!("{}:7946", host_name()));
     }
 }

@@ -15,7 +15,6 @@ mod copy_check;
 mod disk;
 mod disk_health;
 mod disk_space;
-mod extra_config;
 mod http_port;
 mod in_process;
 mod leave;
@@ -72,20 +71,22 @@ use crate::system::connection_threads::ConnectionThreads;
 use crate::system::threads::DedicatedRuntime;
 use copy_check::check_not_a_copy;
 use disk::{check_cluster_name, check_may_restart, next_boot, open_store};
-pub use extra_config::ExtraConfig;
 use http_port::HttpEndpoints;
 use in_process::InProcessClient;
 use lifecycle::NodeTask;
-use ports::{advertised, listen, serve_peers, serve_public};
+use ports::{listen, serve_peers, serve_public};
 use version_check::check_peer_versions;
 
 /// How long clients get to move their streams to other servers when the server stops.
 const DRAIN_LIMIT: Duration = Duration::from_secs(3);
 
 /// A server's external dependencies. Pass `Environment::default()`, which uses the operating
-/// system. Only simulations change it.
+/// system.
 #[derive(Clone, Debug)]
 pub struct Environment {
+    /// Lets `raftlock log-level` change this process's log level. With `None`, the server rejects
+    /// such requests.
+    pub log_control: Option<Arc<dyn LogControl>>,
     /// The network.
     #[doc(hidden)]
     pub net: Arc<dyn Net>,
@@ -112,6 +113,7 @@ pub struct Environment {
 impl Default for Environment {
     fn default() -> Self {
         Environment {
+            log_control: None,
             net: Arc::new(TcpNet),
             clock: SystemClock::shared(),
             vfs: None,
@@ -248,36 +250,19 @@ impl Node {
         config: Config,
         environment: Environment,
     ) -> BoxFuture<'static, Result<Node, NodeError>> {
-        Self::start_with(config, ExtraConfig::default(), environment)
-    }
-
-    /// Like [`Node::start`], with additional settings.
-    ///
-    /// # Errors
-    /// Same as [`Node::start`].
-    pub fn start_with(
-        config: Config,
-        extra: ExtraConfig,
-        environment: Environment,
-    ) -> BoxFuture<'static, Result<Node, NodeError>> {
         // The future is boxed so that the Raft code is compiled once, in this crate. With an
         // `async fn`, each crate that starts a server would compile it again.
-        Box::pin(Self::open(config, extra, environment))
+        Box::pin(Self::open(config, environment))
     }
 
-    async fn open(
-        config: Config,
-        extra: ExtraConfig,
-        mut environment: Environment,
-    ) -> Result<Node, NodeError> {
+    async fn open(config: Config, mut environment: Environment) -> Result<Node, NodeError> {
         config.validate()?;
-        extra.validate(&config)?;
-        let thread_count = extra.threads.map_or(0, |threads| threads - 1);
+        let thread_count = config.threads - 1;
         let threads = ConnectionThreads::start(thread_count)
             .map_err(|error| NodeError::System(Arc::new(error)))?;
 
         let tls = NodeTls::open(&config, thread_count.max(1))?;
-        let acl = Acl::open_with(&config, &extra.jwks, environment.clock.clone())?;
+        let acl = Acl::open(&config, environment.clock.clone())?;
         let store = open_store(&config, &environment).await?;
         check_may_restart(&store)?;
 
@@ -302,14 +287,14 @@ impl Node {
             edge: Edge::new(),
             proposer: Proposer::default(),
             roster: Roster::default(),
-            ranks: Arc::new(Ranks::new(extra.last_resort_leader)),
+            ranks: Arc::new(Ranks::new(config.last_resort_leader)),
             pace: Arc::default(),
             timing: Arc::default(),
             rules: Arc::default(),
             raft: Arc::default(),
             acl: acl.clone(),
             tls,
-            log_level: Arc::new(LogLevel::new(extra.log_control.clone())),
+            log_level: Arc::new(LogLevel::new(environment.log_control.clone())),
             election_max: config.election_max,
         };
 
@@ -624,7 +609,7 @@ async fn load_identity(
     let (id, boot) = next_boot(store).await?;
 
     let reached_at = |given: &Option<String>, port: &dyn Listen| {
-        advertised(given.as_deref(), &port.address(), &config.node_name)
+        given.clone().unwrap_or_else(|| config.without_wildcard(&port.address()))
     };
     let client_address = client_port.as_deref().map(|port| reached_at(&config.advertise, port));
     if let Some(tls) = tls

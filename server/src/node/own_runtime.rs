@@ -6,7 +6,7 @@
 use std::io;
 use std::sync::Arc;
 
-use super::{Environment, ExtraConfig, Node, NodeError, panic_text};
+use super::{Environment, Node, NodeError, panic_text};
 use crate::config::Config;
 use crate::system::threads::DedicatedRuntime;
 
@@ -23,17 +23,9 @@ impl Node {
         config: Config,
         environment: Environment,
     ) -> Result<Node, NodeError> {
-        Node::start_embedded(config, ExtraConfig::default(), environment).await
-    }
-
-    pub(super) async fn start_embedded(
-        config: Config,
-        extra: ExtraConfig,
-        environment: Environment,
-    ) -> Result<Node, NodeError> {
         let system = |error| NodeError::System(Arc::new(error));
         let runtime = DedicatedRuntime::for_node().map_err(system)?;
-        let started = runtime.spawn(Node::start_with(config, extra, environment)).await;
+        let started = runtime.spawn(Node::start(config, environment)).await;
         let mut node = started.map_err(|error| match error.try_into_panic() {
             Ok(panic) => NodeError::Panicked(panic_text(&*panic)),
             Err(error) => NodeError::Panicked(error.to_string()),

@@ -52,19 +52,6 @@ pub async fn listen(
     listening.map_err(failed)
 }
 
-/// The address to advertise: `given`, or else the listen address with a wildcard host replaced by
-/// the server's name.
-pub fn advertised(given: Option<&str>, listening: &str, node_name: &str) -> String {
-    if let Some(given) = given {
-        return given.to_owned();
-    }
-    let (host, port) = listening.rsplit_once(':').unwrap_or((listening, "0"));
-    match host {
-        "0.0.0.0" | "[::]" => format!("{node_name}:{port}"),
-        _ => listening.to_owned(),
-    }
-}
-
 /// How much of a client's stream an overloaded server buffers: four of the largest requests. That
 /// allows 40,000 acquires per second at a round trip of 100 ms.
 const STREAM_WINDOW_BYTES: u32 = 4 * SESSION_REQUEST_BYTES_MAX as u32;

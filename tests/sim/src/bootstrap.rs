@@ -26,7 +26,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::simdisk;
-use raftlock_server::node::ExtraConfig;
 use tracing::Level;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
@@ -183,16 +182,8 @@ impl Run<'_> {
                     tokio::time::sleep(delay).await;
                     let environment =
                         environment(1.0, None, ClosedHosts::default(), Moved::default());
-                    serve(
-                        host,
-                        config,
-                        ExtraConfig::default(),
-                        environment,
-                        servers,
-                        ended,
-                        ServiceManager::default(),
-                    )
-                    .await
+                    serve(host, config, environment, servers, ended, ServiceManager::default())
+                        .await
                 }
             });
         }

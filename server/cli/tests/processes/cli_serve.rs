@@ -352,3 +352,15 @@ fn an_exhausted_disk_quota_is_not_reported_as_a_disk_failure() {
     assert_eq!(server.wait().code(), Some(1));
     assert!(server.rest().contains("a quota is used up"));
 }
+
+#[test]
+fn a_wildcard_address_with_port_0_is_advertised_with_the_host_name() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut command = serve(dir.path());
+    command.args(["--node-name=alpha", "--listen=0.0.0.0:0", "--insecure"]);
+    let started = Running::start(command)
+        .line(|line| line.contains("server starting").then(|| line.to_owned()));
+
+    let host = raftlock_server::host::host_name();
+    assert!(started.contains(&format!(r#""listen":"{host}:"#)), "{started}");
+}

@@ -11,7 +11,7 @@ use crate::simdisk;
 use raftlock_server::clock::Clock;
 use raftlock_server::config::Config;
 use raftlock_server::net::{BoxFuture, Connection, Listen, Net, RemoteEnd};
-use raftlock_server::node::{Environment, ExtraConfig, Node, NodeError, Witness};
+use raftlock_server::node::{Environment, Node, NodeError, Witness};
 use raftlock_server::store::{FreeSpace, Space, Store, StoreError, Valve, WriterMode};
 use tokio::sync::Notify;
 
@@ -93,13 +93,12 @@ pub(crate) fn environment(
 pub(crate) async fn serve(
     host: &'static str,
     config: Config,
-    extra: ExtraConfig,
     environment: Environment,
     servers: RunningServers,
     ended: ExitErrors,
     manager: ServiceManager,
 ) -> turmoil::Result {
-    let why = match Node::start_with(config, extra, environment).await {
+    let why = match Node::start(config, environment).await {
         Ok(server) => {
             let server = Arc::new(server);
             lock(&servers).insert(host, server.clone());

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::simdisk;
-use raftlock_server::node::{Environment, ExtraConfig, Node};
+use raftlock_server::node::{Environment, Node};
 use raftlock_server::store::{Valve, WriterMode};
 
 use super::acl::TempAclFile;
@@ -179,6 +179,7 @@ impl World {
                         (plan.mode == Mode::Liveness).then(|| format!("{host}:{PEER_PORT}"));
                 }
                 config.auth = auth.clone();
+                config.last_resort_leader = plan.last_resort == Some(host);
                 config.voters = plan.initial_voters as u32;
                 config.remove_dead_after = plan.remove_dead.then_some(Duration::from_secs(10));
                 let (plan, checker) = (plan.clone(), checker.clone());
@@ -211,9 +212,7 @@ impl World {
                         environment.net = Arc::new(net);
                     }
                     tokio::spawn(disk.tend(valve));
-                    let mut extra = ExtraConfig::default();
-                    extra.last_resort_leader = plan.last_resort == Some(host);
-                    serve(host, config, extra, environment, servers, ended, manager).await
+                    serve(host, config, environment, servers, ended, manager).await
                 }
             });
         }

@@ -124,7 +124,7 @@ fn a_cluster_of_marked_servers_serves_and_prefers_the_first_that_loses_its_mark(
         let term = cluster.status(one).term;
         // Wait longer than a marked leader takes to start a transfer, to check that none happens.
         sleep(Duration::from_secs(6)).await;
-        cluster.configure(leader, |settings| settings.extra.last_resort_leader = false);
+        cluster.configure(leader, |settings| settings.config.last_resort_leader = false);
         cluster.start(leader).await;
         until_leads(cluster, leader).await;
         assert_eq!(cluster.status(leader).term, term + 1, "no transfer among the marked servers");
@@ -134,7 +134,7 @@ fn a_cluster_of_marked_servers_serves_and_prefers_the_first_that_loses_its_mark(
 /// Restarts a server with `--last-resort-leader`, and waits until the leader has learned of
 /// the setting.
 async fn mark(cluster: &Cluster, server: Server) {
-    cluster.configure(server, |settings| settings.extra.last_resort_leader = true);
+    cluster.configure(server, |settings| settings.config.last_resort_leader = true);
     cluster.restart(server).await;
     cluster.until_ready().await;
     replicate(cluster, &cluster.running()).await;

@@ -146,7 +146,7 @@ fn a_transfer_to_a_follower_that_hangs_ends() {
 #[test]
 fn a_transfer_from_a_last_resort_leader_to_a_follower_that_hangs_ends() {
     scenario(async |cluster| {
-        cluster.configure_all(|settings| settings.extra.last_resort_leader = true);
+        cluster.configure_all(|settings| settings.config.last_resort_leader = true);
         assert_survives_a_hung_successor(cluster).await;
     });
 }

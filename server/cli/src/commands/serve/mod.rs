@@ -11,13 +11,13 @@ use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use raftlock_server::config::{Config, ConfigError};
+use raftlock_server::config::Config;
 use raftlock_server::host;
-use raftlock_server::node::{Environment, ExtraConfig, Node, NodeError};
+use raftlock_server::node::{Environment, Node, NodeError};
 use raftlock_server::store::{StoreError, has_data};
 
 use self::compose_env::ComposeEnv;
-use self::settings::{ServeSettings, extra_config, layered};
+use self::settings::{ServeSettings, invalid, layered};
 #[cfg(unix)]
 use self::systemd::{READY, STOPPING};
 use crate::args::env;
@@ -101,11 +101,9 @@ fn start(
     let log_format = flags.log_format.or(file.log_format).unwrap_or(LogFormat::Text);
     let stay_when_failed = flags.stay_when_failed.or(file.stay_when_failed).unwrap_or(false);
 
-    let invalid = |error: ConfigError| Failure::Usage(format!("--{error}"));
-    let mut extra = extra_config(&file, &flags).map_err(invalid)?;
     let has_data_dir = flags.data_dir.is_some() || file.data_dir.is_some();
     let mut config = layered(file, &ComposeEnv::read()?, flags, &host::host_name())?;
-    config.validate().and_then(|()| extra.validate(&config)).map_err(invalid)?;
+    config.validate().map_err(invalid)?;
     if !has_data_dir {
         config.data_dir = data_dir::default_for(&config)?;
     }
@@ -126,7 +124,7 @@ fn start(
         return Err(Failure::Usage(warning.clone()));
     }
 
-    extra.log_control = Some(logging::start_adjustable(logging::SERVER_FILTER, log_format)?);
+    let log_control = Some(logging::start_adjustable(logging::SERVER_FILTER, log_format)?);
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     if !unknown.is_empty() {
         tracing::warn!(
@@ -139,7 +137,8 @@ fn start(
     if let Err(error) = host::raise_descriptors_max() {
         tracing::warn!(%error, "cannot raise the open file limit");
     }
-    crate::os::runtime::block_on(serve(config, extra, stay_when_failed))
+    let environment = Environment { log_control, ..Environment::default() };
+    crate::os::runtime::block_on(serve(config, environment, stay_when_failed))
 }
 
 /// Signals within this time after the first signal count as duplicates of it.
@@ -147,11 +146,15 @@ const DUPLICATE_SIGNAL_WINDOW: Duration = Duration::from_secs(1);
 
 /// Runs the server. If `stay_when_failed` is true, the process keeps serving its HTTP port after a
 /// disk failure, until it is signaled.
-async fn serve(config: Config, extra: ExtraConfig, stay_when_failed: bool) -> Result<(), Failure> {
+async fn serve(
+    config: Config,
+    environment: Environment,
+    stay_when_failed: bool,
+) -> Result<(), Failure> {
     // Install the handlers first, so that a signal during a slow startup is not lost.
     let mut stops = Stops::listen()?;
     let mut node = tokio::select! {
-        started = Node::start_with(config, extra, Environment::default()) => {
+        started = Node::start(config, environment) => {
             started.map_err(|error| to_failure(&error))?
         }
         () = stops.next() => return Ok(()),

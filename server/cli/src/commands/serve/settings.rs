@@ -4,11 +4,12 @@
 //! `CLUSTER_NODES` (`compose_env.rs`), `RAFTLOCK_*` variables, flags. The server library validates
 //! the merged result, and its errors name the flag.
 
+use std::any::TypeId;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use raftlock_server::config::{Config, ConfigError, HttpListen, IssuerKeys};
-use raftlock_server::node::ExtraConfig;
+use clap::Arg;
+use raftlock_server::config::{Config, ConfigError, HttpListen};
 use serde::{Deserialize, Deserializer};
 
 use super::compose_env::{self, ComposeEnv};
@@ -18,6 +19,7 @@ use crate::output::logging::LogFormat;
 
 /// Settings from one source. `None` defers to a source of lower precedence.
 #[derive(Debug, Default, clap::Args, Deserialize)]
+#[command(mut_args = with_optional_boolean)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct ServeSettings {
     /// Name of this server in logs and in `raftlock members`. Default: the host name.
@@ -53,14 +55,7 @@ pub struct ServeSettings {
     #[arg(long, value_name = "DIR")]
     tls: Option<PathBuf>,
     /// Also accept plaintext connections, to migrate a running cluster to TLS. Requires --tls.
-    #[arg(
-        long,
-        value_name = "YES",
-        num_args = 0..=1,
-        default_missing_value = "true",
-        require_equals = true,
-        value_parser = values::boolean
-    )]
+    #[arg(long)]
     tls_optional: Option<bool>,
     /// ACL file that defines each principal's permissions. Changes are reloaded within seconds,
     /// without a restart. Without an ACL file, every client can use every lock; with TLS, only
@@ -75,14 +70,7 @@ pub struct ServeSettings {
     jwks: Option<Vec<String>>,
     /// Allow listening on non-loopback addresses without TLS. Anyone who can connect to the peer
     /// port can take control of the cluster.
-    #[arg(
-        long,
-        value_name = "YES",
-        num_args = 0..=1,
-        default_missing_value = "true",
-        require_equals = true,
-        value_parser = values::boolean
-    )]
+    #[arg(long)]
     insecure: Option<bool>,
     /// Name of the cluster. Servers with a different cluster name are rejected. Default: raftlock.
     #[arg(long, value_name = "NAME")]
@@ -108,14 +96,7 @@ pub struct ServeSettings {
     voters: Option<u32>,
     /// Lead only when no other server can, and transfer leadership as soon as one can. Use this for
     /// a tiebreaker in a distant region.
-    #[arg(
-        long,
-        value_name = "YES",
-        num_args = 0..=1,
-        default_missing_value = "true",
-        require_equals = true,
-        value_parser = values::boolean
-    )]
+    #[arg(long)]
     last_resort_leader: Option<bool>,
     /// TTL for lock requests that do not specify one, from 1s to 24h. Default: 30s.
     #[arg(long, value_name = "TIME", value_parser = values::duration)]
@@ -179,41 +160,33 @@ pub struct ServeSettings {
     remove_dead_after: Option<Duration>,
     /// Allow a data directory that does not survive a reboot or a new container, such as one on
     /// tmpfs. For tests and demos only.
-    #[arg(
-        long,
-        value_name = "YES",
-        num_args = 0..=1,
-        default_missing_value = "true",
-        require_equals = true,
-        value_parser = values::boolean
-    )]
+    #[arg(long)]
     allow_volatile_data: Option<bool>,
     /// Enable gRPC server reflection, for tools such as grpcurl.
-    #[arg(
-        long,
-        value_name = "YES",
-        num_args = 0..=1,
-        default_missing_value = "true",
-        require_equals = true,
-        value_parser = values::boolean
-    )]
+    #[arg(long)]
     reflection: Option<bool>,
     /// After a disk failure, close the client and peer ports but keep running until SIGTERM, and
     /// report the failure on /readyz. Use this on Kubernetes, which restarts every container that
     /// exits: restarting after a disk failure can lose data.
-    #[arg(
-        long,
-        value_name = "YES",
-        num_args = 0..=1,
-        default_missing_value = "true",
-        require_equals = true,
-        value_parser = values::boolean
-    )]
+    #[arg(long)]
     pub stay_when_failed: Option<bool>,
     /// Log format. Set the log level with the RAFTLOCK_LOG environment variable, such as
     /// RAFTLOCK_LOG=debug, or at run time with `raftlock log-level`. Default: text.
     #[arg(long, value_name = "FORMAT")]
     pub log_format: Option<LogFormat>,
+}
+
+/// Makes `--insecure` mean `--insecure=true`. `--insecure=false` overrides the configuration file.
+fn with_optional_boolean(arg: Arg) -> Arg {
+    if arg.get_value_parser().type_id() != TypeId::of::<bool>() || !arg.get_action().takes_values()
+    {
+        return arg;
+    }
+    arg.value_name("YES")
+        .num_args(0..=1)
+        .default_missing_value("true")
+        .require_equals(true)
+        .value_parser(values::boolean)
 }
 
 /// Deserializes a TOML array, or a comma-separated string as in a flag.
@@ -233,16 +206,17 @@ fn text_or_list<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>
 
 impl ServeSettings {
     /// Overwrites the settings in `config` that are given here.
-    fn lay_over(self, config: &mut Config) {
+    fn lay_over(self, config: &mut Config) -> Result<(), ConfigError> {
         fn set<T>(field: &mut T, value: Option<T>) {
             if let Some(value) = value {
                 *field = value;
             }
         }
         let trimmed = |address: String| address.trim().to_owned();
-        let seeds = |given: Vec<String>| {
-            given.into_iter().map(trimmed).filter(|seed| !seed.is_empty()).collect()
-        };
+        let items =
+            |list: Vec<String>| list.into_iter().map(trimmed).filter(|item| !item.is_empty());
+        let jwks = self.jwks.map(|list| items(list).map(|keys| keys.parse()).collect());
+        let jwks = jwks.transpose().map_err(|problem| ConfigError { field: "jwks", problem })?;
 
         set(&mut config.node_name, self.node_name);
         set(&mut config.data_dir, self.data_dir);
@@ -254,14 +228,17 @@ impl ServeSettings {
         set(&mut config.tls, self.tls.map(Some));
         set(&mut config.tls_optional, self.tls_optional);
         set(&mut config.auth, self.auth.map(Some));
+        set(&mut config.jwks, jwks);
         set(&mut config.insecure, self.insecure);
         set(&mut config.cluster_name, self.cluster_name);
-        set(&mut config.seeds, self.seeds.map(seeds));
+        set(&mut config.seeds, self.seeds.map(|list| items(list).collect()));
         set(&mut config.bootstrap_expect, self.bootstrap_expect.map(Some));
         set(&mut config.voters, self.voters);
+        set(&mut config.last_resort_leader, self.last_resort_leader);
         set(&mut config.default_ttl, self.default_ttl);
         set(&mut config.token_floor, self.token_floor);
         set(&mut config.grant_after, self.grant_after);
+        set(&mut config.threads, self.threads);
         set(&mut config.snapshot_log_bytes, self.snapshot_log_bytes);
         set(&mut config.heartbeat, self.heartbeat);
         set(&mut config.election_min, self.election_min);
@@ -274,29 +251,8 @@ impl ServeSettings {
         set(&mut config.remove_dead_after, self.remove_dead_after.map(Some));
         set(&mut config.allow_volatile_data, self.allow_volatile_data);
         set(&mut config.reflection, self.reflection);
+        Ok(())
     }
-}
-
-/// The settings that are not part of [`Config`]. `flags` override `file`.
-pub fn extra_config(
-    file: &ServeSettings,
-    flags: &ServeSettings,
-) -> Result<ExtraConfig, ConfigError> {
-    let issuers = flags.jwks.as_deref().or(file.jwks.as_deref()).unwrap_or_default().iter();
-    let issuers =
-        issuers.filter(|text| !text.trim().is_empty()).map(|text| text.parse::<IssuerKeys>());
-
-    let mut extra = ExtraConfig::default();
-    extra.jwks = issuers
-        .collect::<Result<_, _>>()
-        .map_err(|problem| ConfigError { field: "jwks", problem })?;
-    extra.last_resort_leader =
-        flags.last_resort_leader.or(file.last_resort_leader).unwrap_or(false);
-
-    // The standard library honors CPU affinity and the CPU quota of a control group.
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    extra.threads = flags.threads.or(file.threads).or(Some(default_threads(cores)));
-    Ok(extra)
 }
 
 /// Leaves one core for the log writer and the kernel. With 16 threads, the single Raft thread is
@@ -350,10 +306,10 @@ pub fn parse(text: &str) -> Result<ServeSettings, String> {
 pub fn check(text: &str) -> Result<Config, String> {
     let settings = parse(text)?;
     let mut config = Config::new("server", "raftlock-data");
-    let extra =
-        extra_config(&settings, &ServeSettings::default()).map_err(|error| error.to_string())?;
-    settings.lay_over(&mut config);
-    config.validate().and_then(|()| extra.validate(&config)).map_err(|error| error.to_string())?;
+    settings
+        .lay_over(&mut config)
+        .and_then(|()| config.validate())
+        .map_err(|error| error.to_string())?;
     Ok(config)
 }
 
@@ -365,24 +321,28 @@ pub fn layered(
 ) -> Result<Config, Failure> {
     let mut config = Config::new(host, "raftlock-data");
     config.http_listen = HttpListen::DefaultIfFree;
+    // The standard library honors CPU affinity and the CPU quota of a control group.
+    config.threads = default_threads(std::thread::available_parallelism().map_or(1, usize::from));
     let voters = flags.voters.or(file.voters);
-    file.lay_over(&mut config);
+    file.lay_over(&mut config).map_err(invalid)?;
 
     let name = if flags.node_name.is_none() { compose.node_name()? } else { None };
     let hosts = if flags.seeds.is_none() { compose.hosts()? } else { None };
     let hosts = hosts.unwrap_or_default();
-    from_compose(name, &hosts).lay_over(&mut config);
-    flags.lay_over(&mut config);
+    from_compose(name, &hosts).lay_over(&mut config).map_err(invalid)?;
+    flags.lay_over(&mut config).map_err(invalid)?;
     config.voters = voters.unwrap_or(config.default_voters());
 
     // Advertise this server's host from CLUSTER_NODES, if it is listed there. A container's own
     // host name may be a random ID, which other hosts cannot resolve and which changes when the
     // container is recreated.
     let host = hosts.iter().find(|known| **known == config.node_name).map_or(host, String::as_str);
-    config.advertise = config.advertise.or_else(|| behind_wildcard(&config.listen, host));
-    config.peer_advertise =
-        config.peer_advertise.or_else(|| behind_wildcard(&config.peer_listen, host));
+    config.host = Some(host.to_owned());
     Ok(config)
+}
+
+pub fn invalid(error: ConfigError) -> Failure {
+    Failure::Usage(format!("--{error}"))
 }
 
 fn from_compose(node_name: Option<String>, hosts: &[String]) -> ServeSettings {
@@ -394,15 +354,6 @@ fn from_compose(node_name: Option<String>, hosts: &[String]) -> ServeSettings {
         bootstrap_expect: given.then_some(hosts.len()),
         ..ServeSettings::default()
     }
-}
-
-/// The address to advertise if `listen` is a wildcard address: the host name with the same port.
-/// Returns `None` for port 0, because the real port is not known yet. The server library then
-/// derives the address once it is listening.
-fn behind_wildcard(listen: &str, host: &str) -> Option<String> {
-    let (address, port) = listen.rsplit_once(':')?;
-    let wildcard = matches!(address, "0.0.0.0" | "[::]");
-    (wildcard && port != "0").then(|| format!("{host}:{port}"))
 }
 
 #[cfg(test)]
@@ -469,24 +420,6 @@ mod tests {
         assert!(seeds(&["--seeds", ""]).is_empty());
     }
 
-    #[test]
-    fn a_wildcard_is_advertised_as_the_host() {
-        let advertised = |text: &str| {
-            layered(file(text), &ComposeEnv::default(), ServeSettings::default(), "h1")
-                .expect("valid")
-                .advertise
-        };
-        assert_eq!(
-            advertised("listen = '0.0.0.0:7000'\nnode-name = 'n1'").as_deref(),
-            Some("h1:7000")
-        );
-        assert_eq!(
-            advertised("listen = '0.0.0.0:7000'\nadvertise = 'x:1'").as_deref(),
-            Some("x:1")
-        );
-        assert_eq!(advertised("listen = '10.0.0.1:7000'"), None);
-    }
-
     fn compose(node_id: &str, cluster_nodes: &str) -> ComposeEnv {
         ComposeEnv { node_id: Some(node_id.into()), cluster_nodes: Some(cluster_nodes.into()) }
     }
@@ -501,8 +434,7 @@ mod tests {
         assert_eq!(config.node_name, "node2");
         assert_eq!(config.seeds, ["node1:50052", "node2:50052", "node3:50052"]);
         assert_eq!(config.bootstrap_expect, Some(3));
-        assert_eq!(config.advertise.as_deref(), Some("node2:50051"));
-        assert_eq!(config.peer_advertise.as_deref(), Some("node2:50052"));
+        assert_eq!(config.host.as_deref(), Some("node2"));
         assert_eq!(config.validate(), Ok(()));
     }
 
@@ -517,10 +449,7 @@ mod tests {
         let config =
             layered(file(""), &compose("x", "x"), flags(), "4f1b").expect("neither is read");
         assert_eq!((config.node_name.as_str(), config.bootstrap_expect), ("ours", None));
-        assert_eq!(
-            (config.seeds, config.advertise.as_deref()),
-            (vec!["a".into()], Some("4f1b:50051"))
-        );
+        assert_eq!((config.seeds, config.host.as_deref()), (vec!["a".into()], Some("4f1b")));
         let expect = ServeSettings { bootstrap_expect: Some(2), ..ServeSettings::default() };
         let config =
             layered(file(""), &compose("1", "a:1,b:1,c:1"), expect, "host").expect("valid");
@@ -551,25 +480,20 @@ mod tests {
 
     #[test]
     fn issuers_in_flags_replace_those_in_the_file() {
-        let given = file("jwks = ['a=1.json', 'b=2.json']\nlast-resort-leader = true");
-        let extra = |flags: &[&str]| {
-            extra_config(
-                &given,
-                &Line::parse_from(std::iter::once(&"raftlock").chain(flags)).settings,
-            )
+        let config = |flags: &[&str]| {
+            let given = file("jwks = ['a=1.json', 'b=2.json']\nlast-resort-leader = true");
+            let line = Line::parse_from(std::iter::once(&"raftlock").chain(flags));
+            layered(given, &ComposeEnv::default(), line.settings, "host")
         };
         let issuers = |flags| {
-            extra(flags)
-                .expect("valid")
-                .jwks
-                .into_iter()
-                .map(|keys| keys.issuer)
-                .collect::<Vec<_>>()
+            let jwks = config(flags).expect("valid").jwks;
+            jwks.into_iter().map(|keys| keys.issuer).collect::<Vec<_>>()
         };
         assert_eq!(issuers(&[]), ["a", "b"]);
         assert_eq!(issuers(&["--jwks", "c=3.json", "--jwks=d=4.json"]), ["c", "d"]);
-        assert_eq!(extra(&["--jwks", "3.json"]).expect_err("no issuer").field, "jwks");
-        assert!(extra(&[]).expect("valid").last_resort_leader);
-        assert!(!extra(&["--last-resort-leader=no"]).expect("valid").last_resort_leader);
+        let error = config(&["--jwks", "3.json"]).expect_err("no issuer");
+        assert!(error.to_string().starts_with("--jwks: "), "{error}");
+        assert!(config(&[]).expect("valid").last_resort_leader);
+        assert!(!config(&["--last-resort-leader=no"]).expect("valid").last_resort_leader);
     }
 }

@@ -18,7 +18,7 @@ use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{ChangeMembersRequest, MemberStatus, StatusResponse};
 use raftlock_server::clock::Clock;
 use raftlock_server::config::Config;
-use raftlock_server::node::{Environment, ExtraConfig, NodeError};
+use raftlock_server::node::{Environment, NodeError};
 use raftlock_server::store::{Valve, WriterMode};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
@@ -55,8 +55,6 @@ pub type Server = &'static str;
 pub struct ServerSettings {
     /// Initially the default configuration, apart from addresses and seeds.
     pub config: Config,
-    /// The settings that are not in `config`.
-    pub extra: ExtraConfig,
     /// The state machine versions under which the server serves.
     pub versions: RangeInclusive<u32>,
     /// How long each commit takes. Initially zero.
@@ -460,12 +458,9 @@ impl Cluster {
 impl Cluster {
     pub(super) fn new(sim: &mut turmoil::Sim<'_>, seed: u64) -> Cluster {
         let settings = SERVERS.map(|server| {
-            let config = Config {
-                bootstrap_expect: None,
-                ..hosts::config(server, server.to_owned(), &[], 0)
-            };
-            let (extra, fsync_time) = Default::default();
-            (server, ServerSettings { config, extra, versions: RULES_SERVED, fsync_time })
+            let mut config = hosts::config(server, server.to_owned(), &[], 0);
+            config.bootstrap_expect = None;
+            (server, ServerSettings { config, versions: RULES_SERVED, fsync_time: Duration::ZERO })
         });
         let mut conditions = Conditions::uniform(Duration::from_millis(2), Duration::ZERO);
         conditions.lookup = SLOW_LOOKUP;
@@ -494,7 +489,7 @@ impl Cluster {
 
     /// Runs one server. This is the main task of its simulated host.
     async fn serve(self, server: Server) -> turmoil::Result {
-        let ServerSettings { config, extra, versions, fsync_time } =
+        let ServerSettings { config, versions, fsync_time } =
             self.settings.borrow()[server].clone();
         let Network { closed_hosts, moved, .. } = self.network.clone();
         let usual = hosts::environment(1.0, Some(self.checker.of(server)), closed_hosts, moved);
@@ -512,7 +507,7 @@ impl Cluster {
         };
         let manager = ServiceManager::default();
         lock(&self.managers).insert(server, manager.clone());
-        hosts::serve(server, config, extra, environment, self.servers, self.ended, manager).await
+        hosts::serve(server, config, environment, self.servers, self.ended, manager).await
     }
 
     async fn change_host(&self, change: impl FnOnce(&mut turmoil::Sim<'_>) + 'static) {
