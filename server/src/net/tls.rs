@@ -76,6 +76,8 @@ struct NodeTlsConfigs {
     clients: Arc<dyn ClientCertVerifier>,
     /// This server's certificate.
     own: CertificateDer<'static>,
+    /// When this server's certificate or an intermediate one expires, in Unix time.
+    chain_end: Option<u64>,
     /// When this server's certificate or its CA expires, in Unix time.
     certificate_end: Option<u64>,
 }
@@ -115,8 +117,10 @@ impl NodeTls {
         let load =
             move |files: &TlsFiles| NodeTlsConfigs::new(files, &expected, has_tokens, &recorded);
         let validate = load.clone();
-        let start_check =
-            StartCheck::new(directory.clone(), Box::new(move |files| validate(files).map(drop)));
+        let start_check = StartCheck::new(
+            directory.clone(),
+            Box::new(move |files| Ok(validate(files)?.chain_end)),
+        );
         let directory = TlsDirectory::open(directory, load);
         let directory =
             directory.map_err(|error| ConfigError { field: "tls", problem: error.to_string() })?;
@@ -379,6 +383,7 @@ impl NodeTlsConfigs {
             dial: files.client_config()?,
             clients,
             own: own.clone(),
+            chain_end,
             certificate_end,
         }))
     }

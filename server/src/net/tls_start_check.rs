@@ -9,20 +9,23 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use raftlock::tls::TlsFiles;
+use tokio_rustls::rustls::pki_types::UnixTime;
 
 use crate::system::mutex::lock;
 use crate::system::reload_timer::ReloadTimer;
 
-/// Validates the files as a starting server does.
-type Validate = dyn Fn(&TlsFiles) -> io::Result<()> + Send + Sync;
+/// Validates the files as a starting server does. Returns when the certificate chain expires, in
+/// Unix time.
+type Validate = dyn Fn(&TlsFiles) -> io::Result<Option<u64>> + Send + Sync;
 
 /// The check of one certificate directory, and its latest result.
 pub struct StartCheck {
     pub directory: PathBuf,
     pub timer: ReloadTimer,
     validate: Box<Validate>,
-    /// The files that last passed. They are not parsed again, because large CRLs are slow.
-    valid: Mutex<Option<TlsFiles>>,
+    /// The files that last passed, and when their certificate chain expires. They are not parsed
+    /// again, because large CRLs are slow.
+    valid: Mutex<Option<(TlsFiles, Option<u64>)>>,
     has_failed: AtomicBool,
 }
 
@@ -53,9 +56,17 @@ impl StartCheck {
     fn check_files(&self) -> io::Result<()> {
         let files = TlsFiles::read(&self.directory)?;
         let mut valid = lock(&self.valid);
-        if valid.as_ref() != Some(&files) {
-            (self.validate)(&files)?;
-            *valid = Some(files);
+        let chain_end = match &*valid {
+            Some((known, chain_end)) if *known == files => *chain_end,
+            _ => (self.validate)(&files)?,
+        };
+        *valid = Some((files, chain_end));
+
+        if chain_end.is_some_and(|end| end < UnixTime::now().as_secs()) {
+            if !self.has_failed() {
+                tracing::warn!("tls.crt has expired; replace it before you restart this server");
+            }
+            return Err(io::Error::other("the certificate has expired"));
         }
         Ok(())
     }

@@ -453,6 +453,25 @@ async fn a_server_uses_the_newest_revocation_list_wherever_it_is_in_the_file() {
 }
 
 #[tokio::test]
+async fn a_certificate_that_expires_while_in_use_prevents_a_restart() {
+    let ca = TestCa::new("ours");
+    let mut cluster = Processes::of(1, &[]);
+    let now = std::time::UNIX_EPOCH.elapsed().expect("a later time");
+    let end = date_time_ymd(1970, 1, 1) + now + Duration::from_secs(10);
+    let own = ca.certify(|params| params.not_after = end);
+    let tls = cert_dir(&cluster.tls(""), "n1", &ca.pem, &own);
+    cluster.servers[0].args.extend([format!("--tls={}", tls.display()), "--tls-optional".into()]);
+    cluster.spawn(0);
+
+    eventually("the status reports it", async || {
+        let failures = cluster.status(0).await?.reload_failures;
+        failures.iter().any(|failure| failure.flag == "tls" && failure.prevents_start).then_some(())
+    })
+    .await;
+    cluster.until_logged("tls.crt has expired").await;
+}
+
+#[tokio::test]
 async fn the_expiry_metric_includes_the_ca_in_use_but_no_other() {
     let [retired, current, next] =
         [2021, 2090, 2095].map(|year| TestCa::expiring("the same name", year));
