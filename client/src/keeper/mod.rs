@@ -6,7 +6,7 @@
 //! and its lock requests (`tickets.rs`). An *open* creates a session on the cluster, and a *resume*
 //! recovers its state after a failover. Both *attach* the session to the current stream.
 //!
-//! Reads and watches are not the keeper's business: it passes them on to `reader/`.
+//! The keeper forwards reads and watches to `reader/`.
 
 mod calls;
 mod close;

@@ -12,8 +12,8 @@ pub(crate) struct KnownCluster {
     state: Mutex<State>,
     /// Whether the keeper has a session or a stream. The reader then cannot change the cluster ID.
     is_used_by_keeper: AtomicBool,
-    /// Whether the reader has a working connection. Nothing can then change the cluster ID, so that
-    /// one wiped server behind a load balancer does not outvote that connection.
+    /// Whether the reader has a working connection. The cluster ID cannot change meanwhile, so one
+    /// wiped server behind a load balancer cannot make the client switch clusters.
     is_used_by_reader: AtomicBool,
     /// Notified when the keeper opens a stream, which ends the reader's backoff.
     pub keeper_connected: Notify,

@@ -16,6 +16,8 @@ use crate::system::environment::ConnectTarget;
 /// The limit on streams if the server or proxy has none. Far more than any client needs.
 const STREAMS_MAX: u32 = 1 << 20;
 
+/// A connection, and its budget of HTTP/2 streams:
+///
 /// - Watches use at most three quarters of the streams, so that reads never wait for them.
 /// - One stream is reserved for health checks, so that reads cannot make the server look frozen.
 pub(super) struct Connection {
@@ -55,7 +57,7 @@ pub(super) struct Leaving {
 /// Why the client wants another connection. It keeps using this one meanwhile, if it can.
 #[derive(Clone)]
 pub(super) enum Cause {
-    /// A health check has failed or is overdue. Only this cause can end, with a successful check.
+    /// A health check has failed or is overdue. A successful check clears this cause, but no other.
     Suspect,
     /// A call has failed or timed out.
     Failed(ServerFailure),

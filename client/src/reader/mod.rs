@@ -3,8 +3,8 @@
 //!
 //! Each call is a task with a retry loop, in this file. `pool.rs` gives each attempt a connection,
 //! `connection.rs` tracks its calls, `monitor.rs` decides when to close it, and `search.rs` chooses
-//! the server for a new one. The tasks run on the keeper's thread, but share nothing with the keeper
-//! except `net/cluster.rs`.
+//! the server for a new one. The tasks run on the keeper's thread, but share only the dialer and
+//! `net/cluster.rs` with the keeper.
 
 mod connection;
 mod monitor;

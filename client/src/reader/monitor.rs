@@ -23,7 +23,8 @@ const IDLE_LIMIT: Duration = Duration::from_secs(60);
 /// restart at most this often, even if a proxy retires connections faster.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// More than the pings and window updates that a proxy sends while its server is frozen.
+/// Receiving more than this during a health check shows that the server is alive. A proxy in front
+/// of a frozen server sends less: only pings and window updates.
 const DATA_BYTES_MIN: u64 = 1_024;
 
 pub(super) async fn monitor(pool: Arc<Pool>, connection: Arc<Connection>) {

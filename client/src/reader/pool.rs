@@ -159,7 +159,8 @@ impl Pool {
                 self.state().search.on_leaving(connection, &cause);
                 *self.opened.borrow()
             }
-            // These causes outlast a suspicion, or keep new calls away.
+            // A failure replaces `Suspect`, so that a successful health check cannot clear it.
+            // `NoNewStreams` replaces any cause, because new calls must avoid the connection.
             (
                 Some(Leaving { cause: Cause::Suspect, opened }),
                 Cause::Failed(_) | Cause::Behind(_),

@@ -42,7 +42,7 @@ const OTHER_VARIABLES: [(&str, &str); 8] = [
     ("RAFTLOCK_AUTH_TOKEN", "The auth token itself, used when no token file is given."),
     (
         "RAFTLOCK_LOG",
-        "Log level or filter, such as `debug` or `warn,raftlock_server=debug`. Logs go to stderr. The audit log stays on, unless the filter names `audit`.",
+        "Log level or filter, such as `debug` or `warn,raftlock_server=debug`. Logs go to stderr. The audit log stays on unless you turn it off with `audit=off`.",
     ),
     ("NODE_ID", "For `serve`: a number. 1 names the server `node1`."),
     (

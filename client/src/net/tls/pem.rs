@@ -1,5 +1,5 @@
-//! Parses PEM files as people assemble them. The parser of rustls silently skips a block that does
-//! not begin at the start of a line, which could drop a CA or a revocation.
+//! Parses PEM files, including concatenated and indented ones. The rustls parser silently skips a
+//! block that does not begin at the start of a line, which could drop a CA or a revocation.
 
 use std::io;
 

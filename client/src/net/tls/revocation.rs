@@ -7,7 +7,7 @@ use der::asn1::{AnyRef, GeneralizedTime, UtcTime};
 use der::{DateTime, Decode, SliceReader, Tag, Tagged};
 use tokio_rustls::rustls::pki_types::CertificateRevocationListDer;
 
-/// Of two lists from the same second, the longer one counts as newer.
+/// If two lists were issued in the same second, the longer one comes first.
 pub(super) fn sort_newest_first(lists: &mut [CertificateRevocationListDer<'_>]) {
     lists.sort_by_key(|list| Reverse((issued_at(list).ok(), list.len())));
 }

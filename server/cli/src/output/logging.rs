@@ -80,8 +80,8 @@ fn parse_filter(given: &str, default: Targets) -> Result<Targets, Failure> {
         return Ok(default);
     }
 
-    // Such a word would be taken for a target, and silence all others. It is no error, because that
-    // would stop cron jobs.
+    // An unknown word would be parsed as a target, which would silence all other targets. Only
+    // warn, because an error would stop cron jobs.
     if let Some(word) = directives.iter().find(|directive| is_unknown_word(directive)) {
         print::aside(format_args!(
             "warning: ignoring {FILTER_ENV}, because {word:?} is not a log level; use error, warn, info, debug or trace"
