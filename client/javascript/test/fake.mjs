@@ -2,6 +2,7 @@
 import { execFile } from "node:child_process";
 import { EventEmitter, once } from "node:events";
 import { createServer } from "node:http2";
+import { Server } from "node:net";
 import { promisify } from "node:util";
 import { Client } from "raftlock";
 import { timing } from "../src/timing.js";
@@ -163,7 +164,8 @@ export async function fake(test, script = {}, cluster = "ours", settings = {}) {
   state.endpoint = await listen(server);
   return Object.assign(state, {
     client: clientOf(test, state),
-    stopListening: () => server.close(),
+    // In newer versions of Node, `server.close()` also closes the open connections.
+    stopListening: () => Server.prototype.close.call(server),
   });
 }
 
