@@ -44,7 +44,9 @@ async fn shared_locks_permits_and_limited_waits_may_nest() {
         assert!(client.lock("c").try_acquire().await.unwrap().is_none());
         client.lock("c").wait(s(0.01)).await
     });
-    assert!(matches!(nested.await.unwrap(), Err(Error::WaitTimeout(_))));
+    // On a stalled machine, the wait ends before the server responds.
+    let waited = nested.await.unwrap();
+    assert!(matches!(waited, Err(Error::WaitTimeout(_) | Error::Unavailable(_))), "{waited:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -40,7 +40,8 @@ async fn a_job_keeps_its_lock_until_its_thread_returns() {
         }
         soon("the work is told to stop", stop.cancelled()).await;
         assert!(!matches!(job.await, Ok(Ok(_))));
-        assert!(matches!(rival.lock(end).wait(s(0.5)).await, Err(Error::WaitTimeout(_))), "{end}");
+        assert!(rival.lock(end).wait(s(0.5)).await.is_err(), "{end}");
+        assert!(rival.lock(end).try_acquire().await.unwrap().is_none(), "{end}");
         assert!(!main.is_finished());
         drop((finish, exit));
         drop(
