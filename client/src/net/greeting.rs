@@ -21,12 +21,14 @@ const FRAME_HEADER_BYTES: usize = 9;
 /// The ID of `SETTINGS_MAX_CONCURRENT_STREAMS` (RFC 9113, 6.5.2).
 const MAX_CONCURRENT_STREAMS: [u8; 2] = [0, 3];
 
+type Greeting = io::Result<Vec<u8>>;
+
 /// A reader that reports its greeting or its first error. An empty greeting means that the remote
 /// end closed the connection.
 pub(super) struct GreetedReads {
     reads: ReadHalf<Connection>,
     /// The bytes so far, until the greeting is complete.
-    greeting: Option<(Vec<u8>, oneshot::Sender<io::Result<Vec<u8>>>)>,
+    greeting: Option<(Vec<u8>, oneshot::Sender<Greeting>)>,
     pub bytes_received: Arc<AtomicU64>,
     /// Signals, when dropped, that the connection has closed.
     _ends: DropGuard,
@@ -36,7 +38,7 @@ impl GreetedReads {
     pub(super) fn new(
         reads: ReadHalf<Connection>,
         ends: DropGuard,
-    ) -> (GreetedReads, oneshot::Receiver<io::Result<Vec<u8>>>) {
+    ) -> (GreetedReads, oneshot::Receiver<Greeting>) {
         let (sender, receiver) = oneshot::channel();
         let greeting = Some((Vec::new(), sender));
         (GreetedReads { reads, greeting, bytes_received: Arc::default(), _ends: ends }, receiver)
