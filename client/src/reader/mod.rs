@@ -209,8 +209,10 @@ impl Watch<'_> {
 
     /// A watch has no time limit, so its caller would otherwise never learn why nothing arrives.
     fn warn_once(&mut self, failure: &ServerFailure) {
-        if !std::mem::replace(&mut self.history.has_warned, true) {
-            let reason = &failure.reason;
+        let reason = &failure.reason;
+        if std::mem::replace(&mut self.history.has_warned, true) {
+            log!(self.pool.reporter.log, DEBUG, [reason], reason, "watch rejected again");
+        } else {
             log!(self.pool.reporter.log, WARN, [reason], reason, "watch rejected; retrying");
         }
     }

@@ -57,7 +57,7 @@ fn watch_warns_once_at_the_limit_and_keeps_retrying() {
     let mut second = sh("exec raftlock watch b 2>&1");
     second
         .env("RAFTLOCK_ENDPOINTS", &server.address)
-        .env("RAFTLOCK_LOG", "warn,raftlock::keeper::streams=debug");
+        .env("RAFTLOCK_LOG", "warn,raftlock::reader=debug");
     let second = Running::printing(second);
     // Each attempt also logs the reason at the debug level.
     let is_warning =
