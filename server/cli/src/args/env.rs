@@ -48,7 +48,7 @@ pub fn is_flag_only(command: &str, flag: &Arg) -> bool {
 fn with_variable(command: &str, arg: Arg) -> Arg {
     let Some(name) = arg.get_long().map(variable) else { return arg };
     let arg = match arg.get_action() {
-        ArgAction::SetTrue => arg.value_parser(values::boolean),
+        ArgAction::SetTrue => arg.value_parser(values::Boolean::default()),
         // This affects only flags with a fixed list of values.
         ArgAction::Set => arg.ignore_case(true),
         _ => arg,
@@ -57,8 +57,8 @@ fn with_variable(command: &str, arg: Arg) -> Arg {
     // An empty variable counts as not set, because Docker Compose files often turn unset variables
     // into empty ones. So does a switch that is off, which must not conflict with other flags.
     let is_switch = matches!(arg.get_action(), ArgAction::SetTrue);
-    let is_unset = std::env::var(&name)
-        .is_ok_and(|value| value.is_empty() || (is_switch && values::boolean(&value) == Ok(false)));
+    let is_unset = std::env::var_os(&name)
+        .is_some_and(|value| value.is_empty() || (is_switch && values::is_false(&value)));
     // `revoke` rejects an empty selector.
     let is_text_selector = is_selector(command, &arg) && arg.get_id() != "token";
     if is_unset && !is_text_selector { arg } else { arg.env(name).hide_env_values(true) }

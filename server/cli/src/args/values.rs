@@ -1,9 +1,12 @@
 //! Parses durations, sizes and other values of the command line and of config files.
 
+use std::ffi::OsStr;
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use clap::builder::{BoolishValueParser, PossibleValue, TypedValueParser};
+use clap::{Arg, Command};
 use raftlock_proto::limits::{TTL_MAX, TTL_MIN};
 pub use raftlock_server::bytes;
 use serde::de::{self, Deserializer, Visitor};
@@ -114,13 +117,30 @@ impl<T, Wrong: fmt::Display> Visitor<'_> for AsText<T, Wrong> {
     }
 }
 
-/// Parses `true`, `yes`, `on`, `1` and their opposites.
-pub fn boolean(text: &str) -> Result<bool, String> {
-    match text.trim().to_lowercase().as_str() {
-        "true" | "t" | "yes" | "y" | "on" | "1" => Ok(true),
-        "false" | "f" | "no" | "n" | "off" | "0" => Ok(false),
-        _ => Err("expected true or false".to_owned()),
+/// Parses `true`, `yes`, `on`, `1` and their opposites, and ignores whitespace around them.
+#[derive(Clone, Default)]
+pub struct Boolean(BoolishValueParser);
+
+impl TypedValueParser for Boolean {
+    type Value = bool;
+
+    fn parse_ref(
+        &self,
+        command: &Command,
+        arg: Option<&Arg>,
+        value: &OsStr,
+    ) -> Result<bool, clap::Error> {
+        let trimmed = value.to_str().map_or(value, |text| text.trim().as_ref());
+        self.0.parse_ref(command, arg, trimmed)
     }
+
+    fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
+        self.0.possible_values()
+    }
+}
+
+pub fn is_false(value: &OsStr) -> bool {
+    matches!(Boolean::default().parse_ref(&Command::default(), None, value), Ok(false))
 }
 
 /// Parses a fencing token. The servers would take 0, which no grant has, to mean any grant.

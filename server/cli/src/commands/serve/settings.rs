@@ -186,7 +186,7 @@ fn with_optional_boolean(arg: Arg) -> Arg {
         .num_args(0..=1)
         .default_missing_value("true")
         .require_equals(true)
-        .value_parser(values::boolean)
+        .value_parser(values::Boolean::default())
 }
 
 /// Deserializes a TOML array, or a comma-separated string as in a flag.
