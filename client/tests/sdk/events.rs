@@ -155,6 +155,7 @@ async fn close_from_the_hook() -> Duration {
         let _ = sender.send(began.elapsed());
     };
     let stub = raftlock_testing::Stub::with(Client::builder().on_event(hook)).unwrap();
-    let _guard = own.get_or_init(|| stub.client()).lock("k").await;
+    // `close` would wait for a guard that is still held.
+    drop(own.get_or_init(|| stub.client()).lock("k").await);
     closed.recv_timeout(PATIENCE).unwrap()
 }
