@@ -78,5 +78,5 @@ fn only_the_simulation_has_debug_assertions() {
     for profile in ["release", "dist"] {
         assert_eq!(with_assertions(profile), [""; 0], "in the profile {profile}");
     }
-    assert_eq!(with_assertions("sim"), ["openraft", "validit"]);
+    assert_eq!(with_assertions("sim"), ["openraft", "raftlock", "validit"]);
 }
