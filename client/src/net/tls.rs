@@ -258,6 +258,15 @@ struct Loaded<C> {
     rejection: Option<String>,
 }
 
+/// A reload failed, so the previous files stay in use.
+#[derive(Debug)]
+pub struct FilesRejected {
+    error: io::Error,
+    /// Whether [`TlsDirectory::open`] would accept the files. Unlike a reload, it does not mind
+    /// that an optional file was removed.
+    pub would_open: bool,
+}
+
 impl<C: Send + Sync + 'static> TlsDirectory<C> {
     /// Loads the files. An error identifies the invalid file.
     pub fn open(
@@ -293,30 +302,19 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
             }
         }
 
+        self.in_use()
+    }
+
+    /// The configuration from the last valid files.
+    pub fn in_use(&self) -> Arc<C> {
         self.loaded().config.clone()
     }
 
-    /// Whether the files currently on disk are invalid, so that the previous configuration is still
-    /// in use.
-    pub fn is_wrong(&self) -> bool {
-        self.loaded().rejection.is_some()
-    }
-
-    /// Reloads the files. `next_read` prevents concurrent calls. The mutex is not held while
-    /// parsing, because large CRLs are slow.
-    fn reload(&self) {
-        let read = TlsFiles::read(&self.path).and_then(|files| {
-            let is_new = {
-                let loaded = self.loaded();
-                files.check_complete(&loaded.files)?;
-                files != loaded.files
-            };
-            if !is_new {
-                return Ok(None);
-            }
-            let config = (self.make)(&files)?;
-            Ok(Some((files, config)))
-        });
+    /// Reloads the files, and logs each distinct error once. May block. Calls must not overlap, so
+    /// use either this method or [`current`](Self::current).
+    pub fn reload(&self) -> Result<(), FilesRejected> {
+        let read = self.read_changed();
+        let folder = self.path.display();
 
         let mut loaded = self.loaded();
         loaded.next_read = Some(Instant::now() + READ_INTERVAL);
@@ -329,22 +327,38 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
                     loaded.files = files;
                     loaded.config = config;
                     drop(loaded);
-                    tracing::info!(folder = %self.path.display(), "reloaded TLS certificates");
+                    tracing::info!(%folder, "reloaded TLS certificates");
                 }
+                Ok(())
             }
-            Err(error) => {
-                let error = error.to_string();
+            Err(rejected) => {
+                let error = rejected.error.to_string();
                 if loaded.rejection.replace(error.clone()).as_ref() != Some(&error) {
                     drop(loaded);
-                    let folder = self.path.display();
                     // Do not reword this message: operators search their logs for it.
                     tracing::warn!(
                         %folder, error,
                         "the TLS files are wrong; those from before stay in use"
                     );
                 }
+                Err(rejected)
             }
         }
+    }
+
+    /// Reads the files, and builds their configuration unless they are the ones in use. The mutex
+    /// is not held while parsing, because large CRLs are slow.
+    fn read_changed(&self) -> Result<Option<(TlsFiles, Arc<C>)>, FilesRejected> {
+        let invalid = |error| FilesRejected { error, would_open: false };
+        let files = TlsFiles::read(&self.path).map_err(invalid)?;
+        if files == self.loaded().files {
+            return Ok(None);
+        }
+
+        let config = (self.make)(&files);
+        let complete = files.check_complete(&self.loaded().files);
+        complete.map_err(|error| FilesRejected { error, would_open: config.is_ok() })?;
+        Ok(Some((files, config.map_err(invalid)?)))
     }
 
     fn loaded(&self) -> MutexGuard<'_, Loaded<C>> {

@@ -12,16 +12,17 @@ use raftlock_proto::v1::admin_client::AdminClient;
 use raftlock_proto::v1::admin_server::Admin;
 use raftlock_proto::v1::change_members_request::Change;
 use raftlock_proto::v1::{
-    ChangeMembersRequest, ChangeMembersResponse, MemberStatus, NodeStatus, SetLogLevelRequest,
-    SetLogLevelResponse, StatusRequest, StatusResponse, TeamsRequest, TeamsResponse,
+    ChangeMembersRequest, ChangeMembersResponse, MemberStatus, NodeStatus, ReloadFailure,
+    SetLogLevelRequest, SetLogLevelResponse, StatusRequest, StatusResponse, TeamsRequest,
+    TeamsResponse,
 };
 use tonic::{Code, Request, Response, Status};
 
 use crate::api::edge::{Edge, NoRouteReason};
 use crate::api::lock::{LockService, execute, requester};
 use crate::api::log_level::LogLevel;
+use crate::api::principals;
 use crate::api::relay::CallKind;
-use crate::api::{principals, reload_failures};
 use crate::auth::Acl;
 use crate::cluster::bootstrap::Bootstrap;
 use crate::cluster::clock_drift::PaceReport;
@@ -35,6 +36,7 @@ use crate::net::tls::NodeTls;
 use crate::proposer::Proposer;
 use crate::raft::RaftHandle;
 use crate::raft::leadership::rank::Ranks;
+use crate::system::reloader::{FileState, Reloader};
 
 /// The `Admin` service. It holds every component of the server whose state `raftlock status` shows.
 #[derive(Clone)]
@@ -62,6 +64,12 @@ impl AdminService {
         LockService { edge: self.edge.clone(), raft: self.raft.clone(), batch_room: Arc::default() }
     }
 
+    /// Every file that this server reloads.
+    pub fn reloaders(&self) -> impl Iterator<Item = &Arc<Reloader>> {
+        let of_acl = self.acl.iter().flat_map(|acl| acl.reloaders());
+        of_acl.chain(self.tls.iter().map(|tls| &tls.reloader))
+    }
+
     /// Returns the cluster status as this server sees it.
     pub fn status_now(&self) -> StatusResponse {
         let (id, member) = self.bootstrap.me();
@@ -86,7 +94,7 @@ impl AdminService {
             cluster_clock: self.pace.as_str().to_owned(),
             timing_warning: self.timing.warning().unwrap_or_default(),
             election_max_ms: self.election_max.as_millis().try_into().unwrap_or(u64::MAX),
-            reload_failures: reload_failures::all(self.acl.as_deref(), self.tls.as_deref()),
+            reload_failures: self.reloaders().filter_map(|file| reload_failure(file)).collect(),
             other_cluster: self.bootstrap.other_cluster().unwrap_or_default(),
             ..Default::default()
         };
@@ -206,6 +214,14 @@ impl AdminService {
     }
 }
 
+/// Only the server's log has the cause, because an error may quote a file that the caller of
+/// `Status` is not allowed to read.
+fn reload_failure(file: &Reloader) -> Option<ReloadFailure> {
+    let FileState::Invalid { prevents_start } = file.state() else { return None };
+    let path = file.path.display().to_string();
+    Some(ReloadFailure { flag: file.flag.to_owned(), path, prevents_start })
+}
+
 #[tonic::async_trait]
 impl Admin for AdminService {
     async fn status(
@@ -214,7 +230,10 @@ impl Admin for AdminService {
     ) -> Result<Response<StatusResponse>, Status> {
         let admitted = requester(&request)?.admit(&mut request.into_inner());
         admitted.map_err(|denial| status::access_denied(&denial))?;
-        reload_failures::request_reload(self.acl.as_deref(), self.tls.as_deref());
+
+        // `health --before-restart` requests the status twice, and the second response must reflect
+        // any edit before the first.
+        self.reloaders().for_each(|file| file.request());
         Ok(Response::new(self.status_now()))
     }
 

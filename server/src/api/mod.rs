@@ -32,7 +32,6 @@ pub mod peer;
 pub mod ports;
 mod principals;
 pub mod relay;
-mod reload_failures;
 mod stream;
 pub mod stuck_follower;
 mod unary;

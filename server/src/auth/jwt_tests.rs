@@ -17,11 +17,12 @@ use tokio::time::{Instant, sleep};
 use super::jwt::cache::JwtCache;
 use super::jwt::unknown_keys::NEW_KEY_GRACE;
 use super::jwt::{CLOCK_SKEW_MAX, GRACE};
-use super::{AccessDenied, Acl, READ_INTERVAL, Requester};
+use super::{AccessDenied, Acl, Requester};
 use crate::config::{Config, IssuerKeys};
 use crate::net::RemoteEnd;
 use crate::system::clock::Clock;
 use crate::system::mutex::lock;
+use crate::system::reloader::{FileState, READ_INTERVAL};
 
 const START: u64 = 1_800_000_000;
 const EXP: u64 = START + 600;
@@ -57,8 +58,11 @@ impl Verifying {
         let config = Config { auth: Some(acl_path), jwks: issuers, ..Config::new("n1", "data") };
         let clock = Arc::new(SettableClock(AtomicU64::new(START)));
         let acl = Acl::open(&config, clock.clone()).expect("valid").expect("an ACL file");
-        let reloading = acl.clone();
-        tokio::spawn(async move { reloading.jwts.keep_current(true).await });
+        for reloader in acl.jwts.reloaders() {
+            tokio::spawn(reloader.clone().run(true));
+        }
+        let swept = acl.clone();
+        tokio::spawn(async move { swept.jwts.forget_expired().await });
         Verifying { acl, clock, jwks, _directory: directory }
     }
 
@@ -293,10 +297,11 @@ async fn a_malformed_key_raises_the_alert_and_does_not_block_a_rotation() {
     sleep(4 * READ_INTERVAL).await;
     let is_accepted = |key: &SigningKey| server.identify(&key.sign(&claims(ISSUER, EXP))).is_ok();
     assert_eq!([&retired, &damaged, &new].map(is_accepted), [false, true, true]);
-    assert_eq!(server.acl.jwts.is_file_wrong(), Some(true));
+    let jwks = server.acl.jwts.reloaders().next().expect("an issuer");
+    assert_eq!(jwks.state(), FileState::Invalid { prevents_start: false });
 
     publish(&server.jwks, &[&new]);
     sleep(2 * READ_INTERVAL).await;
     assert!(!is_accepted(&damaged));
-    assert_eq!(server.acl.jwts.is_file_wrong(), Some(false));
+    assert_eq!(jwks.state(), FileState::Valid);
 }

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! file          parses the ACL file (`--auth`), and looks up principals by their credentials
+//! reload        puts a changed ACL file into use
 //! table         the schema of one principal's table in the ACL file
 //! jwt           verifies JWTs with the keys of `--jwks`
 //! principal     a principal's permission checks, and the owner names and sessions that belong to it
@@ -25,15 +26,13 @@ mod jwt_tests;
 mod policy;
 mod principal;
 mod redact;
+mod reload;
 mod requester;
 mod requests;
 mod stream_quota;
 mod table;
 
-use std::future::pending;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use raftlock_proto::{reason, v1};
@@ -53,16 +52,12 @@ use crate::config::{Config, ConfigError};
 use crate::system::clock::Clock;
 pub use crate::system::log_throttle::AUDIT;
 use crate::system::log_throttle::LogThrottle;
-use crate::system::reload_timer::{READ_INTERVAL, ReloadTimer};
-use file::AclText;
+use crate::system::reloader::Reloader;
 use stream_quota::QuotaSlots;
 
 /// How long a client should wait before it retries a JWT whose key is not in the JWKS file yet.
 /// Each attempt makes the server reread the file.
 const NEW_KEY_RETRY: Duration = Duration::from_millis(500);
-
-/// How long a changed ACL file must stay unchanged before it takes effect.
-const WRITE_TIME: Duration = Duration::from_secs(1);
 
 /// Why a request was denied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -135,14 +130,11 @@ impl AccessDenied {
 /// The permissions of all clients. They come from the ACL file (`--auth`), which may change while
 /// the server runs.
 pub struct Acl {
-    path: Option<PathBuf>,
-    cluster_name: String,
+    /// `None` without an ACL file.
+    reloader: Option<Arc<Reloader>>,
     /// Whether TLS is mandatory, so that every client presents a certificate or an auth token.
     needs_certificate: bool,
     current: watch::Sender<Arc<AclFile>>,
-    /// Whether the file on disk is invalid, so that the last valid version is still in use.
-    is_file_wrong: AtomicBool,
-    reload_timer: ReloadTimer,
     /// Throttles the log lines about requests with missing or unknown credentials.
     unauthenticated_log: LogThrottle,
     slots: QuotaSlots,
@@ -160,15 +152,14 @@ impl Acl {
             None if needs_certificate => AclFile::none(&config.cluster_name),
             None => return Ok(None),
         };
-        log_warnings(&file);
+        reload::log_warnings(&file);
 
+        let current = watch::Sender::new(Arc::new(file));
+        let reloader = |path| reload::reloader(path, &config.cluster_name, current.clone());
         Ok(Some(Arc::new(Acl {
-            path: config.auth.clone(),
-            cluster_name: config.cluster_name.clone(),
+            reloader: config.auth.as_deref().map(reloader),
             needs_certificate,
-            current: watch::Sender::new(Arc::new(file)),
-            is_file_wrong: AtomicBool::new(false),
-            reload_timer: ReloadTimer::default(),
+            current,
             unauthenticated_log: LogThrottle::default(),
             slots: QuotaSlots::default(),
             jwts: JwtVerifier::open(&config.jwks, clock),
@@ -192,115 +183,23 @@ impl Acl {
 
     /// The ACL in effect, if it comes from a file.
     pub fn file(&self) -> Option<Arc<AclFile>> {
-        self.path.as_ref().map(|_| self.current())
+        self.has_file().then(|| self.current())
     }
 
-    /// Whether the file on disk is invalid, so that the last valid version is still in use.
-    pub fn is_file_wrong(&self) -> bool {
-        self.is_file_wrong.load(Ordering::Relaxed)
+    fn has_file(&self) -> bool {
+        self.reloader.is_some()
     }
 
-    /// The path of the ACL file, if the file on disk is invalid.
-    pub(crate) fn invalid_file(&self) -> Option<&Path> {
-        if self.is_file_wrong() { self.path.as_deref() } else { None }
-    }
-
-    /// Makes the next reload of the ACL file happen soon.
-    pub(crate) fn request_reload(&self) {
-        self.reload_timer.request();
+    /// The reloaders of the ACL file and the JWKS files.
+    pub(crate) fn reloaders(&self) -> impl Iterator<Item = &Arc<Reloader>> {
+        self.reloader.iter().chain(self.jwts.reloaders())
     }
 
     /// Whether this ACL is more restrictive than having no ACL file. If so, this server accepts no
     /// forwarded requests from followers without an ACL file, because their clients would bypass
     /// the restrictions.
     pub fn is_strict(&self) -> bool {
-        self.path.is_some() && !self.current().allows_strangers_all(!self.needs_certificate)
-    }
-
-    /// Periodically reloads the ACL file and each JWKS file. If a file is invalid, its last valid
-    /// version stays in effect. Never returns. With `inline`, files are read on the caller's
-    /// thread, as the single-threaded simulation requires.
-    pub async fn keep_current(&self, inline: bool) {
-        futures_util::future::join(self.keep_acl_current(inline), self.jwts.keep_current(inline))
-            .await;
-    }
-
-    async fn keep_acl_current(&self, inline: bool) {
-        let Some(path) = &self.path else { return pending().await };
-        let read = async || {
-            let path = path.clone();
-            blocking(inline, move || AclText::read(&path)).await
-        };
-
-        // Parsing a large file is expensive, so each version is parsed only once, even if it
-        // is invalid.
-        let mut last_hash = Some(self.current().hash);
-        let mut last_error = None;
-        loop {
-            self.reload_timer.due().await;
-            let text = read().await;
-            let hash = text.as_ref().ok().map(|text| text.hash);
-            if hash.is_some() && hash == last_hash {
-                continue;
-            }
-
-            let file = path.clone();
-            let cluster_name = self.cluster_name.clone();
-            let error = match blocking(inline, move || text?.parse(&file, &cluster_name)).await {
-                Ok(new) => {
-                    if new.hash != self.current().hash {
-                        // A partly written file can be valid TOML, so accept the file only once it
-                        // has stopped changing.
-                        tokio::time::sleep(WRITE_TIME).await;
-                        if read().await.map(|again| again.hash) != Ok(new.hash) {
-                            continue;
-                        }
-                        log_warnings(&new);
-                        self.current.send_replace(Arc::new(new));
-                        tracing::info!(
-                            target: AUDIT,
-                            file = %path.display(),
-                            "a new rights file is in use"
-                        );
-                    }
-                    None
-                }
-                Err(error) => Some(error),
-            };
-
-            if error != last_error
-                && let Some(error) = &error
-            {
-                tracing::warn!(
-                    target: AUDIT,
-                    error,
-                    "the ACL file is invalid; the previous version stays in use"
-                );
-            }
-            self.is_file_wrong.store(error.is_some(), Ordering::Relaxed);
-            last_hash = hash;
-            last_error = error;
-        }
-    }
-}
-
-async fn blocking<T: Send + 'static>(
-    inline: bool,
-    work: impl FnOnce() -> Result<T, String> + Send + 'static,
-) -> Result<T, String> {
-    if inline {
-        return work();
-    }
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|end| Err(end.to_string()))
-}
-
-fn log_warnings(file: &AclFile) {
-    for warning in file.warnings() {
-        tracing::warn!(
-            target: AUDIT,
-            warning,
-            "the ACL file has an entry that probably matches nothing"
-        );
+        self.has_file() && !self.current().allows_strangers_all(!self.needs_certificate)
     }
 }
 
@@ -308,15 +207,12 @@ fn log_warnings(file: &AclFile) {
 impl Acl {
     /// Returns the ACL of a server without TLS whose ACL file contains `text`.
     pub fn of(text: &str) -> Arc<Acl> {
+        let file = AclFile::parse(text, "test").expect("a valid ACL file");
+        let current = watch::Sender::new(Arc::new(file));
         Arc::new(Acl {
-            path: Some(PathBuf::new()),
-            cluster_name: String::new(),
+            reloader: Some(reload::reloader("".as_ref(), "test", current.clone())),
             needs_certificate: false,
-            current: watch::Sender::new(Arc::new(
-                AclFile::parse(text, "test").expect("a valid ACL file"),
-            )),
-            is_file_wrong: AtomicBool::new(false),
-            reload_timer: ReloadTimer::default(),
+            current,
             unauthenticated_log: LogThrottle::default(),
             slots: QuotaSlots::default(),
             jwts: JwtVerifier::open(&[], crate::system::clock::SystemClock::shared()),

@@ -49,7 +49,7 @@ impl Requester {
     ) -> Result<Requester, AccessDenied> {
         // Without an ACL file, auth tokens are ignored, so that they can be rolled out to clients
         // before the servers get the file.
-        let authorization = if acl.path.is_some() { authorization } else { None };
+        let authorization = if acl.has_file() { authorization } else { None };
         let token = authorization.map(|header| {
             // The name of the scheme is case-insensitive (RFC 9110, 11.1).
             let (scheme, token) = header.split_at_checked(b"Bearer ".len()).unwrap_or_default();
@@ -172,7 +172,7 @@ impl Requester {
     /// Reports each change of the ACL file. `None` if no ACL file applies to the requester.
     pub fn acl_changes(&self) -> Option<watch::Receiver<Arc<AclFile>>> {
         let Requester::Client(client) = self else { return None };
-        client.acl.path.is_some().then(|| client.acl.current.subscribe())
+        client.acl.has_file().then(|| client.acl.current.subscribe())
     }
 
     /// Checks that a request that was admitted earlier still has its permission. Counts and logs

@@ -8,7 +8,6 @@ mod client_certificates;
 pub(crate) mod dns_cache;
 mod handshake_queue;
 pub(crate) mod tls;
-mod tls_start_check;
 
 use std::fmt;
 use std::io;

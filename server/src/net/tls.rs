@@ -7,6 +7,7 @@
 
 use std::fmt;
 use std::io;
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -29,9 +30,9 @@ use crate::net::client_certificates::{
     self, NameRecorder, SeenCertificates, names, with_presented_names,
 };
 use crate::net::handshake_queue::HandshakeQueue;
-use crate::net::tls_start_check::StartCheck;
 use crate::net::{BoxFuture, Connection, Listen, Net, RemoteEnd};
 use crate::system::log_throttle::{AUDIT, LogThrottle};
+use crate::system::reloader::{FileState, Reloader};
 use crate::system::threads::DedicatedRuntime;
 
 /// The name of HTTP/1.1 in ALPN (RFC 7301, section 6).
@@ -44,7 +45,7 @@ const TLS_HANDSHAKE: u8 = 22;
 /// The TLS state of one server.
 pub struct NodeTls {
     directory: Arc<TlsDirectory<NodeTlsConfigs>>,
-    pub start_check: Arc<StartCheck>,
+    pub reloader: Arc<Reloader>,
     /// The name that every server certificate in this cluster contains.
     peer_name: ServerName<'static>,
     /// Whether plaintext connections are also allowed.
@@ -101,7 +102,7 @@ impl NodeTls {
         config: &Config,
         client_threads: usize,
     ) -> Result<Option<Arc<NodeTls>>, ConfigError> {
-        let Some(directory) = &config.tls else { return Ok(None) };
+        let Some(path) = &config.tls else { return Ok(None) };
         let peer_name = ServerName::try_from(peer_certificate_name(&config.cluster_name));
         let peer_name = peer_name.map_err(|_| ConfigError {
             field: "cluster-name",
@@ -116,14 +117,8 @@ impl NodeTls {
         let recorded = seen.clone();
         let load =
             move |files: &TlsFiles| NodeTlsConfigs::new(files, &expected, has_tokens, &recorded);
-        let validate = load.clone();
-        let start_check = StartCheck::new(
-            directory.clone(),
-            Box::new(move |files| Ok(validate(files)?.chain_end)),
-        );
-        let directory = TlsDirectory::open(directory, load);
-        let directory =
-            directory.map_err(|error| ConfigError { field: "tls", problem: error.to_string() })?;
+        let directory = TlsDirectory::open(path, load)
+            .map_err(|error| ConfigError { field: "tls", problem: error.to_string() })?;
 
         let threads = |count| {
             let threads = DedicatedRuntime::for_handshakes(count);
@@ -134,8 +129,8 @@ impl NodeTls {
         };
 
         Ok(Some(Arc::new(NodeTls {
+            reloader: reloader(path, directory.clone()),
             directory,
-            start_check,
             peer_name,
             is_optional: config.tls_optional,
             for_clients: threads(client_threads)?,
@@ -158,10 +153,10 @@ impl NodeTls {
 
     /// Logs a warning if this server's certificate is not valid for its advertised address, because
     /// clients would reject it.
-    pub async fn check_address(&self, address: &str) {
+    pub fn check_address(&self, address: &str) {
         let host =
             address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
-        let current = self.directory.current().await;
+        let current = self.directory.in_use();
         let own = webpki::EndEntityCert::try_from(&current.own);
         if let Ok(own) = own
             && let Ok(name) = ServerName::try_from(host)
@@ -175,24 +170,8 @@ impl NodeTls {
     }
 
     /// When this server's certificate or its CA expires, in Unix time.
-    pub async fn certificate_end(&self) -> Option<u64> {
-        self.directory.current().await.certificate_end
-    }
-
-    /// Whether the files on disk are invalid, so that the last valid ones are still in use.
-    pub fn are_files_wrong(&self) -> bool {
-        self.directory.is_wrong()
-    }
-
-    /// Keeps checking the files on disk, so that the status is current even if no connection opens.
-    /// Never returns.
-    pub async fn keep_checking(&self) {
-        loop {
-            self.start_check.timer.due().await;
-            self.start_check.run().await;
-            // This reloads the files if that is due, and logs why they are invalid.
-            self.directory.current().await;
-        }
+    pub fn certificate_end(&self) -> Option<u64> {
+        self.directory.in_use().certificate_end
     }
 
     /// The number of handshakes, by port and result.
@@ -205,7 +184,7 @@ impl NodeTls {
     }
 
     async fn dial(&self, net: &dyn Net, address: &str) -> io::Result<Connection> {
-        let config = self.directory.current().await.dial.clone();
+        let config = self.directory.in_use().dial.clone();
         let connection = net.dial(address).await?;
 
         let greeted = async {
@@ -249,7 +228,7 @@ impl NodeTls {
             }
         }
 
-        let configs = self.directory.current().await;
+        let configs = self.directory.in_use();
         let config = match callers {
             Callers::Clients => configs.accept_clients.clone(),
             Callers::Peers => configs.accept.clone(),
@@ -290,6 +269,28 @@ impl NodeTls {
         let _ = remote.certificate.set(names);
         Ok(Box::new(stream))
     }
+}
+
+fn reloader(path: &Path, directory: Arc<TlsDirectory<NodeTlsConfigs>>) -> Arc<Reloader> {
+    let mut logged_end = None;
+    Reloader::new("tls", path, FileState::Valid, move || {
+        if let Err(rejected) = directory.reload() {
+            return FileState::Invalid { prevents_start: !rejected.would_open };
+        }
+
+        // A reload does not validate unchanged files again, because large CRLs are slow.
+        match directory.in_use().chain_end {
+            Some(end) if end < UnixTime::now().as_secs() => {
+                if logged_end.replace(end) != Some(end) {
+                    tracing::warn!(
+                        "tls.crt has expired; replace it before you restart this server"
+                    );
+                }
+                FileState::Invalid { prevents_start: true }
+            }
+            _ => FileState::Valid,
+        }
+    })
 }
 
 /// Counts a handshake on drop, whether it completed or timed out.

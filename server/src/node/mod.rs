@@ -352,15 +352,17 @@ impl Node {
             ));
         }
 
+        // One task per file, so that a read that hangs does not delay the others.
+        let inline = !matches!(environment.writer, WriterMode::Thread);
+        for file in admin.reloaders() {
+            let reloading = stop.clone().run_until_cancelled_owned(file.clone().run(inline));
+            tasks.spawn(async move { _ = reloading.await });
+        }
         if let Some(acl) = acl.clone() {
             let stop = stop.clone();
-            let inline = !matches!(environment.writer, WriterMode::Thread);
-            tasks
-                .spawn(async move { _ = stop.run_until_cancelled(acl.keep_current(inline)).await });
-        }
-        if let Some(tls) = admin.tls.clone() {
-            let stop = stop.clone();
-            tasks.spawn(async move { _ = stop.run_until_cancelled(tls.keep_checking()).await });
+            tasks.spawn(async move {
+                stop.run_until_cancelled(acl.jwts().forget_expired()).await;
+            });
         }
 
         let peer_port = (peer_port, gates[1].clone());
@@ -615,7 +617,7 @@ async fn load_identity(
     if let Some(tls) = tls
         && let Some(address) = &client_address
     {
-        tls.check_address(address).await;
+        tls.check_address(address);
     }
     let member = Member {
         name: config.node_name.clone(),

@@ -12,7 +12,7 @@ pub mod log_throttle;
 pub mod mutex;
 pub mod priority_mutex;
 pub mod recent;
-pub mod reload_timer;
+pub mod reloader;
 pub mod size;
 pub mod text_file;
 pub mod threads;

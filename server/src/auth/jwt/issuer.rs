@@ -1,30 +1,22 @@
 //! Holds the public keys of one JWT issuer, and reloads them from its JWKS file.
 
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use jsonwebtoken::{Algorithm, DecodingKey};
-use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::GRACE;
 use super::jwks::{KeySet, PublishedKey};
 use super::unknown_keys::UnknownKeys;
+use crate::auth::AUDIT;
 use crate::auth::table::Sha256;
-use crate::auth::{AUDIT, READ_INTERVAL};
 use crate::config::IssuerKeys;
 use crate::system::mutex::lock;
+use crate::system::reloader::{FileState, Reloader};
 use crate::system::text_file::read_text;
-
-/// The minimum interval between reads of the file, because anyone can trigger a read by sending a
-/// token with an unknown key ID.
-const READ_PAUSE: Duration = Duration::from_millis(200);
-
-/// How long a request waits for the JWKS file to be reread. The file system may hang.
-const READ_LIMIT: Duration = Duration::from_secs(1);
 
 /// A public key. Verified tokens refer to this object to learn of the key's removal, so reloads
 /// reuse it for as long as the file lists the key.
@@ -56,11 +48,8 @@ impl IssuerKey {
 
 pub(super) struct Issuer {
     pub name: String,
-    pub file: PathBuf,
-    state: Mutex<IssuerState>,
-    read_wanted: Notify,
-    reads_started: AtomicU64,
-    reads_finished: watch::Sender<u64>,
+    pub reloader: Arc<Reloader>,
+    state: Arc<Mutex<IssuerState>>,
 }
 
 #[derive(Default)]
@@ -79,16 +68,20 @@ impl Issuer {
     /// Loads the issuer's keys. An invalid file is not fatal: a running server tolerates it, so it
     /// must not prevent a restart either.
     pub fn open(config: &IssuerKeys) -> Issuer {
-        let issuer = Issuer {
-            name: config.issuer.clone(),
-            file: config.file.clone(),
-            state: Mutex::default(),
-            read_wanted: Notify::new(),
-            reads_started: AtomicU64::new(0),
-            reads_finished: watch::Sender::new(0),
+        let state = Arc::<Mutex<IssuerState>>::default();
+
+        // There is no need to wait for a writer to finish: a partly written file is not valid JSON,
+        // so the previous keys stay in use.
+        let load = {
+            let state = state.clone();
+            let config = config.clone();
+            move || {
+                let keys = read(&config.file);
+                lock(&state).apply(&config, keys)
+            }
         };
-        issuer.apply(read(&issuer.file));
-        issuer
+        let reloader = Reloader::new("jwks", &config.file, load(), load);
+        Issuer { name: config.issuer.clone(), reloader, state }
     }
 
     /// The keys that a token with this key ID may have been signed with.
@@ -109,58 +102,19 @@ impl Issuer {
     pub fn has_failed_to_load(&self) -> bool {
         lock(&self.state).error.is_some()
     }
+}
 
-    /// Whether the file needs an operator's attention.
-    pub fn is_file_wrong(&self) -> bool {
-        let state = lock(&self.state);
-        state.error.is_some() || state.malformed.is_some()
-    }
-
-    /// Waits for a read of the file that starts after this call. Returns false if that takes too
-    /// long. Cancel safe.
-    pub async fn reload(&self) -> bool {
-        let started = self.reads_started.load(Ordering::SeqCst);
-        let mut finished = self.reads_finished.subscribe();
-        self.read_wanted.notify_one();
-        timeout(READ_LIMIT, finished.wait_for(|finished| *finished > started)).await.is_ok()
-    }
-
-    /// Reads the file periodically and on demand. Never returns. With `inline`, reads on the
-    /// caller's thread.
-    ///
-    /// There is no need to wait for a writer to finish: a partly written file is not valid JSON, so
-    /// the previous keys stay in use.
-    pub async fn keep_current(&self, inline: bool) {
-        loop {
-            let _ = timeout(READ_INTERVAL, self.read_wanted.notified()).await;
-
-            let number = self.reads_started.fetch_add(1, Ordering::SeqCst) + 1;
-            let file = self.file.clone();
-            let keys = match inline {
-                true => read(&file),
-                false => {
-                    let reading = tokio::task::spawn_blocking(move || read(&file));
-                    reading.await.unwrap_or_else(|end| Err(end.to_string()))
-                }
-            };
-            self.apply(keys);
-
-            self.reads_finished.send_replace(number);
-            sleep(READ_PAUSE).await;
-        }
-    }
-
-    fn apply(&self, read: Result<KeySet, String>) {
-        let issuer = &self.name;
-        let file = self.file.display();
-        let mut state = lock(&self.state);
-        state.keys.retain(|(_, key)| key.removed_for().is_none_or(|since| since < GRACE));
+impl IssuerState {
+    fn apply(&mut self, config: &IssuerKeys, read: Result<KeySet, String>) -> FileState {
+        let issuer = &config.issuer;
+        let file = config.file.display();
+        self.keys.retain(|(_, key)| key.removed_for().is_none_or(|since| since < GRACE));
 
         match read {
             Ok(KeySet { keys, skipped, malformed, malformed_ids }) => {
                 let count = keys.len();
-                let was_wrong = state.error.take().is_some();
-                if state.replace(keys, &malformed_ids) || was_wrong {
+                let was_wrong = self.error.take().is_some();
+                if self.replace(keys, &malformed_ids) || was_wrong {
                     let skipped = skipped.len() + malformed.len();
                     tracing::info!(
                         target: AUDIT,
@@ -171,7 +125,7 @@ impl Issuer {
 
                 let malformed = malformed.into_iter().next();
                 if let Some(error) = &malformed
-                    && malformed != state.malformed
+                    && malformed != self.malformed
                 {
                     tracing::error!(
                         target: AUDIT,
@@ -179,11 +133,11 @@ impl Issuer {
                         "skipped a malformed key in the JWKS file"
                     );
                 }
-                state.malformed = malformed;
+                self.malformed = malformed;
             }
-            Err(error) if state.error.as_ref() == Some(&error) => {}
+            Err(error) if self.error.as_ref() == Some(&error) => {}
             Err(error) => {
-                let effect = match state.keys.is_empty() {
+                let effect = match self.keys.is_empty() {
                     true => "this issuer's tokens are not accepted until it is fixed",
                     false => "the previous keys stay in use",
                 };
@@ -192,13 +146,16 @@ impl Issuer {
                     issuer, %file, error,
                     "cannot load the JWKS file; {effect}"
                 );
-                state.error = Some(error);
+                self.error = Some(error);
             }
         }
-    }
-}
 
-impl IssuerState {
+        if self.error.is_some() || self.malformed.is_some() {
+            return FileState::Invalid { prevents_start: false };
+        }
+        FileState::Valid
+    }
+
     /// Replaces the keys with `published`, and returns whether any was added or removed. If the
     /// entry of an existing key has become malformed, the key does not count as removed, and its
     /// previous version stays in use.

@@ -19,12 +19,10 @@ mod signature;
 pub(super) mod unknown_keys;
 mod verified;
 
-use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::future::{join, join_all};
 use jsonwebtoken::crypto::{CryptoProvider, aws_lc};
 use raftlock::auth_token::TOKEN_BYTES_MAX;
 
@@ -33,12 +31,13 @@ use self::issuer::{Issuer, IssuerKey};
 pub use self::jwks::KeySet;
 use self::signature::{SignedClaims, UnverifiedJwt, quoted};
 pub use self::verified::VerifiedJwt;
+use super::AccessDenied;
 use super::file::AclFile;
 use super::table::{Sha256, jwt_identity};
-use super::{AccessDenied, READ_INTERVAL};
 use crate::config::IssuerKeys;
 use crate::system::clock::Clock;
 use crate::system::mutex::lock;
+use crate::system::reloader::Reloader;
 
 /// For this long after a token expires or its key is removed, new requests are rejected with a
 /// retryable error instead of a final one. Clients cache their token file for a second, so their
@@ -56,6 +55,9 @@ const AUDIENCES_MAX: usize = 32;
 /// The cache capacity: one token per session stream at the server's stream limit. An entry takes a
 /// few hundred bytes.
 const CACHED_MAX: usize = 65_536;
+
+/// How often expired tokens are removed from the cache.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Verifies the JWTs of the issuers in `--jwks`.
 pub struct JwtVerifier {
@@ -81,17 +83,8 @@ impl JwtVerifier {
         }
     }
 
-    /// Whether any JWKS file is invalid or has a malformed key. `None` without issuers.
-    pub fn is_file_wrong(&self) -> Option<bool> {
-        (!self.issuers.is_empty()).then(|| self.issuers.iter().any(Issuer::is_file_wrong))
-    }
-
-    /// The JWKS files that are unreadable, or have a malformed key.
-    pub(crate) fn invalid_files(&self) -> impl Iterator<Item = &Path> {
-        self.issuers
-            .iter()
-            .filter(|issuer| issuer.is_file_wrong())
-            .map(|issuer| issuer.file.as_path())
+    pub(super) fn reloaders(&self) -> impl Iterator<Item = &Arc<Reloader>> {
+        self.issuers.iter().map(|issuer| &issuer.reloader)
     }
 
     /// How many times a token's signature was checked.
@@ -225,7 +218,7 @@ impl JwtVerifier {
     /// The file is invalid or unreadable, so this server cannot tell whether the key exists.
     pub(super) async fn reload(&self, name: &str) -> Result<(), AccessDenied> {
         match self.issuer(name) {
-            Some(issuer) if !issuer.reload().await || issuer.has_failed_to_load() => {
+            Some(issuer) if !issuer.reloader.reload().await || issuer.has_failed_to_load() => {
                 Err(AccessDenied::KeysUnavailable(format!(
                     "this server cannot verify the auth token, because it failed to load the JWKS file of issuer {name:?}"
                 )))
@@ -234,21 +227,16 @@ impl JwtVerifier {
         }
     }
 
-    /// Reloads the JWKS files and forgets expired tokens. Never returns, unless there are
+    /// Periodically removes expired tokens from the cache. Never returns, unless there are
     /// no issuers.
-    pub(super) async fn keep_current(&self, inline: bool) {
+    pub(crate) async fn forget_expired(&self) {
         if self.issuers.is_empty() {
             return;
         }
-
-        let forget_expired = async {
-            loop {
-                tokio::time::sleep(READ_INTERVAL).await;
-                lock(&self.cache).remove_expired(self.clock.unix_ms());
-            }
-        };
-        let reloads = join_all(self.issuers.iter().map(|issuer| issuer.keep_current(inline)));
-        let (_, ()) = join(reloads, forget_expired).await;
+        loop {
+            tokio::time::sleep(SWEEP_INTERVAL).await;
+            lock(&self.cache).remove_expired(self.clock.unix_ms());
+        }
     }
 }
 
