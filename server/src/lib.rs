@@ -68,7 +68,7 @@ pub mod fuzz_entry_points {
 /// without a Raft log.
 #[doc(hidden)]
 pub mod session_streams {
-    pub use crate::leader::{Leader, respond_to_resume, take_op};
+    pub use crate::leader::{Conditions, Leader, respond_to_resume, take_op};
     pub use crate::responses::event_queue::EventQueue;
     pub use crate::responses::streams::{Origin, StreamId, Streams};
 }

@@ -1,13 +1,14 @@
-//! Decides which commands the leader still accepts when it is overloaded, low on disk space, or out
-//! of room for done marks. Quotas are in `quota.rs`.
+//! Decides whether the leader accepts a command, for session streams and unary calls alike. It may
+//! be overloaded, low on disk space, or out of room for done marks. Quotas are in `quota.rs`.
 
 use lock_table::{Command, MidBatchView, Ttl};
 use raftlock_proto::reason;
 use raftlock_proto::v1::OpError;
 
 use super::LocalLeader;
+use super::rejected::Rejected;
 use crate::observers::Shortage;
-use crate::proposer::{CommandClass, CommandRejected};
+use crate::proposer::CommandClass;
 use crate::responses::convert;
 
 /// Under overload, the renewal of a fresh lease may be rejected. A lease is fresh for the first
@@ -19,21 +20,51 @@ use crate::responses::convert;
 /// be rejected.
 const FRESH_MS_MAX: u64 = 500;
 
+/// What admission must know about a request besides its command.
+#[derive(Default)]
+pub struct Conditions {
+    /// A rate limit or quota error from the server that the client is connected to. Retries are
+    /// exempt from such errors, and only the leader can reliably recognize a retry.
+    pub unless_repeated: Option<OpError>,
+    /// Whether the command acquires the lock of a job, which will be marked done.
+    pub is_job: bool,
+}
+
 impl LocalLeader {
-    /// Whether there is enough disk space to accept this command. Commands that do not grow the
-    /// table, such as renewals and releases, are always accepted. So are retries: the first attempt
-    /// may have acquired the lock, and a rejected client would never learn that.
-    pub(super) fn has_room_for(&self, command: &Command) -> bool {
-        let has_room = !grows_table(command) || !self.raft.disk_is_low() || self.is_repeat(command);
-        if !has_room {
-            self.raft.machine().activity().note_rejection(Shortage::Disk);
+    /// Returns the command's class in the proposal queue, or why the command is rejected.
+    ///
+    /// Retries are always admitted: the first attempt may have acquired the lock, and a rejected
+    /// client would never learn that. So call this before the quota check, which records the
+    /// command as in flight and would make it look like a retry.
+    pub(super) fn admit(
+        &self,
+        command: &Command,
+        conditions: Conditions,
+    ) -> Result<CommandClass, Rejected> {
+        if let Some(error) = conditions.unless_repeated
+            && !self.is_repeat(command)
+        {
+            return Err(Rejected::Limited(error));
         }
-        has_room
+        self.check_disk_space(command)?;
+        if conditions.is_job {
+            self.check_room_for_mark(command)?;
+        }
+        self.classify(command)
+    }
+
+    /// Commands that do not grow the table, such as renewals and releases, are always accepted.
+    fn check_disk_space(&self, command: &Command) -> Result<(), Rejected> {
+        if grows_table(command) && self.raft.disk_is_low() && !self.is_repeat(command) {
+            self.raft.machine().activity().note_rejection(Shortage::Disk);
+            return Err(Rejected::DiskLow);
+        }
+        Ok(())
     }
 
     /// Rejects the acquire of a job that could not be marked done, because every host would then
-    /// run the job. Retries are exempt.
-    pub(super) fn admit_job(&self, command: &Command) -> Result<(), OpError> {
+    /// run the job.
+    fn check_room_for_mark(&self, command: &Command) -> Result<(), Rejected> {
         let name = match command {
             Command::UnaryLock { name, .. } => Some(name),
             Command::Acquire { names, .. } => names.first(),
@@ -44,16 +75,14 @@ impl LocalLeader {
             Some(full) if !self.is_repeat(command) => {
                 let message =
                     format!("the job was not started, because it could not be marked done: {full}");
-                Err(convert::error(reason::LIMIT_REACHED, message))
+                Err(Rejected::Limited(convert::error(reason::LIMIT_REACHED, message)))
             }
             _ => Ok(()),
         }
     }
 
-    /// Returns the command's class, or an error if the proposal queue is too full for it. The queue
-    /// has a separate limit for each class. Call this before the quota check, which records the
-    /// command as in flight and would make it look like a retry.
-    pub(super) fn classify(&self, command: &Command) -> Result<CommandClass, CommandRejected> {
+    /// The proposal queue has a separate limit for each class.
+    fn classify(&self, command: &Command) -> Result<CommandClass, Rejected> {
         let class = match command {
             Command::UnaryRenew { .. } => CommandClass::Renewal,
             _ if grows_table(command) => CommandClass::New,
@@ -67,7 +96,7 @@ impl LocalLeader {
         } else if self.raft.machine().read_unsynchronized(|table| is_due_renewal(table, command)) {
             Ok(CommandClass::Upkeep)
         } else {
-            Err(CommandRejected::Full)
+            Err(Rejected::Busy)
         }
     }
 }

@@ -11,7 +11,8 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::linger::may_linger;
-use super::{LargeReads, LocalLeader};
+use super::rejected::Rejected;
+use super::{Conditions, LargeReads, LocalLeader};
 use crate::leader::status;
 use crate::proposer::{CommandClass, CommandRejected};
 use crate::responses::convert;
@@ -109,10 +110,6 @@ impl LocalLeader {
         limit: Option<Duration>,
     ) -> Result<v1::AnnotateResponse, Status> {
         let command = convert::unary_annotate_command(request).map_err(status::rejected)?;
-        if !self.has_room_for(&command) {
-            return Err(status::disk_low());
-        }
-
         let (success, message) = match self.propose(command, limit).await? {
             CallResult::Outcome(Outcome::Annotated { .. }) => (true, "Metadata updated"),
             CallResult::Outcome(Outcome::UnaryNotHolder { .. }) => (false, "Lock not held by you"),
@@ -315,11 +312,12 @@ impl LocalLeader {
         let (sender, outcome) = oneshot::channel();
         let origin = Origin::Call(Caller { result_sender: sender, queued: None });
 
-        let class = self.classify(&command).map_err(|why| self.not_proposed(why))?;
+        let class =
+            self.admit(&command, Conditions::default()).map_err(|why| self.status_of(why))?;
         let origin = self
             .within_quota(&mut command, origin)
-            .map_err(|over| status::limited(self.reject(over)))?;
-        self.submit_call(command, origin, class).map_err(|why| self.not_proposed(why))?;
+            .map_err(|over| self.status_of(self.reject(over)))?;
+        self.submit_call(command, origin, class).map_err(|why| self.status_of(why))?;
 
         let settled =
             tokio::time::timeout(limit.unwrap_or(OUTCOME_WAIT), self.settled(outcome)).await;
@@ -356,15 +354,6 @@ impl LocalLeader {
         taken
     }
 
-    pub(super) fn not_proposed(&self, why: CommandRejected) -> Status {
-        match why {
-            CommandRejected::NotLeader => {
-                status::not_leader(self.raft.leadership().borrow().leader.as_ref())
-            }
-            CommandRejected::Full => status::busy(),
-        }
-    }
-
     pub(super) async fn settled(
         &self,
         outcome: oneshot::Receiver<CallResult>,
@@ -373,7 +362,7 @@ impl LocalLeader {
             Ok(CallResult::Outcome(Outcome::Rejected(rejection))) => {
                 Err(status::rejected(rejection))
             }
-            Ok(CallResult::NotProposed) => Err(self.not_proposed(CommandRejected::NotLeader)),
+            Ok(CallResult::NotProposed) => Err(self.status_of(Rejected::NotLeader)),
             Ok(CallResult::Unknown) | Err(_) => Err(status::outcome_unknown()),
             Ok(result) => Ok(result),
         }

@@ -14,7 +14,7 @@ use tonic::Status;
 
 use super::abandon::{Abandon, WaitKind, is_from_gateway};
 use super::calls::{OUTCOME_WAIT, revoked, unexpected};
-use super::{LocalLeader, status};
+use super::{Conditions, LocalLeader, status};
 use crate::proposer::CommandClass;
 use crate::raft::random_u64;
 use crate::responses::streams::{CallResult, Caller, Origin};
@@ -85,7 +85,8 @@ impl LocalLeader {
             let (sender, outcome) = oneshot::channel();
             let (queued, session) = (wait_ms > 0).then(oneshot::channel).unzip();
             let is_first = !abandon.has_proposed();
-            let class = if is_first { Some(self.admit_lock(request, &command)?) } else { None };
+            let class = is_first.then(|| self.admit(&command, conditions(request)));
+            let class = class.transpose().map_err(|why| self.status_of(why))?;
             let caller = Caller { result_sender: sender, queued };
             if let Some(blocked) = self.submit_lock(command, caller, class, call, abandon).await? {
                 return Ok(blocked);
@@ -110,27 +111,6 @@ impl LocalLeader {
                 }
             }
         }
-    }
-
-    /// Checks the first command of a call against the rate limit, free disk space, the limits on
-    /// done marks and the leader's load.
-    fn admit_lock(
-        &self,
-        request: &v1::LockRequest,
-        command: &Command,
-    ) -> Result<CommandClass, Status> {
-        if let Some(rejection) = &request.unless_repeated
-            && !self.is_repeat(command)
-        {
-            return Err(status::limited(rejection.clone()));
-        }
-        if !self.has_room_for(command) {
-            return Err(status::disk_low());
-        }
-        if request.marks_done {
-            self.admit_job(command).map_err(status::limited)?;
-        }
-        self.classify(command).map_err(|why| self.not_proposed(why))
     }
 
     /// Checks quotas, and queues the command for the proposer. `class` selects the overload limit
@@ -163,19 +143,17 @@ impl LocalLeader {
                     Some(contention) => {
                         Ok(Some(convert::not_acquired("Lock not acquired", Some(&contention))))
                     }
-                    None => Err(status::limited(self.reject(over))),
+                    None => Err(self.status_of(self.reject(over))),
                 };
             }
         };
 
         match class {
             Some(class) => {
-                self.submit_call(command, origin, class).map_err(|why| self.not_proposed(why))?;
+                self.submit_call(command, origin, class).map_err(|why| self.status_of(why))?;
                 abandon.proposed(owner, name, request_id, call);
             }
-            None => {
-                self.proposer.follow_up(command, origin).map_err(|why| self.not_proposed(why))?
-            }
+            None => self.proposer.follow_up(command, origin).map_err(|why| self.status_of(why))?,
         }
         Ok(None)
     }
@@ -189,6 +167,10 @@ impl LocalLeader {
         let message = "Lock not acquired yet: repeat the call to keep your place".to_owned();
         v1::LockResponse { queued: true, message, ..Default::default() }
     }
+}
+
+fn conditions(request: &v1::LockRequest) -> Conditions {
+    Conditions { unless_repeated: request.unless_repeated.clone(), is_job: request.marks_done }
 }
 
 fn next_step(result: CallResult, is_long_poll: bool) -> Result<LockStep, Status> {

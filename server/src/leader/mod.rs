@@ -7,6 +7,7 @@
 //! abandon     releases the lock or queue position of a canceled `Lock` call
 //! linger      decides which commands may wait briefly to share a commit
 //! admission   rejects commands under overload, when disk space is low, or at the limit on done marks
+//! rejected    why a command was not proposed
 //! large_reads limits how long reads occupy the lock table
 //! quota       applies the `locks` and `memory` quotas
 //! ledger      tracks each principal's usage for those quotas
@@ -34,6 +35,7 @@ mod lock_call;
 #[cfg(test)]
 mod properties;
 pub mod quota;
+mod rejected;
 pub mod status;
 
 use std::sync::Arc;
@@ -50,16 +52,18 @@ use tonic::Status;
 
 use crate::auth::Acl;
 use crate::cluster::members::controller::Controller;
-use crate::proposer::{CommandRejected, Proposer};
+use crate::proposer::Proposer;
 use crate::raft::RaftHandle;
 use crate::responses::convert::{self, Checked, session_error};
 use crate::responses::resumed_session::ResumedSession;
 use crate::responses::streams::{Origin, StreamId, Streams};
 pub use abandon::{ABANDON_GRACE, OpenWaits};
+pub use admission::Conditions;
 pub use calls::OUTCOME_WAIT;
 pub use large_reads::LargeReads;
 pub use ledger::Ledgers;
 use ledger::OverQuota;
+use rejected::Rejected;
 
 /// Handles client requests while this server is the leader.
 pub struct LocalLeader {
@@ -147,7 +151,8 @@ impl LocalLeader {
                     Outcome::Refused { session, ticket, contention },
                 ),
                 None => {
-                    convert::ticket_error(session.get(), ticket.get(), self.reject(over)).into()
+                    convert::ticket_error(session.get(), ticket.get(), self.reject(over).into())
+                        .into()
                 }
             };
             self.streams.push(stream, event);
@@ -166,12 +171,7 @@ impl LocalLeader {
                 |table: &LockTable| respond_to_resume(table, &self.streams, stream, resume, secret);
             self.raft.machine().read(respond).await;
         } else {
-            reject_resume(
-                &self.streams,
-                stream,
-                resume,
-                not_taken_error(CommandRejected::NotLeader),
-            );
+            reject_resume(&self.streams, stream, resume, Rejected::NotLeader.into());
         }
     }
 }
@@ -183,15 +183,12 @@ pub trait Leader {
     fn streams(&self) -> &Streams;
 
     /// Submits a command, whose outcome goes to `origin`. An error says why it was not accepted.
-    fn submit(&mut self, command: Command, origin: Origin) -> Result<(), OpError>;
-
-    /// Whether the command is a retry of a known request.
-    fn is_repeat(&self, command: &Command) -> bool;
-
-    /// Fails if the command acquires a lock that could not be marked done.
-    fn admit_job(&self, _command: &Command) -> Result<(), OpError> {
-        Ok(())
-    }
+    fn submit(
+        &mut self,
+        command: Command,
+        conditions: Conditions,
+        origin: Origin,
+    ) -> Result<(), OpError>;
 
     /// Submits renewals of attached sessions.
     fn renew(&mut self, sessions: Vec<SessionId>, number: RenewalNumber, ttl: Option<Ttl>);
@@ -212,38 +209,29 @@ impl Leader for Intake<'_> {
         &self.leader.streams
     }
 
-    fn submit(&mut self, mut command: Command, origin: Origin) -> Result<(), OpError> {
-        if !self.leader.has_room_for(&command) {
-            // No retry delay: waiting does not free a disk, so the caller should see the error.
-            return Err(convert::error(reason::DISK_LOW, status::DISK_LOW.to_owned()));
-        }
-
-        let class = self.leader.classify(&command).map_err(not_taken_error)?;
+    fn submit(
+        &mut self,
+        mut command: Command,
+        conditions: Conditions,
+        origin: Origin,
+    ) -> Result<(), OpError> {
+        let class = self.leader.admit(&command, conditions)?;
         let session =
             if let Origin::Session { session, .. } = origin { Some(session) } else { None };
         match self.leader.within_quota(&mut command, origin) {
             Ok(origin) => self.leader.streams.while_attached(self.stream, |is_attached| {
-                match session.is_none_or(is_attached) {
-                    true => {
-                        self.leader.proposer.submit(command, origin, class).map_err(not_taken_error)
-                    }
-                    false => Err(not_attached()),
+                if !session.is_none_or(is_attached) {
+                    return Err(not_attached());
                 }
+                let submitted = self.leader.proposer.submit(command, origin, class);
+                submitted.map_err(|why| Rejected::from(why).into())
             }),
             Err(over) if matches!(command, Command::Acquire { .. }) => {
                 self.over_quota.push((command, over));
                 Ok(())
             }
-            Err(over) => Err(self.leader.reject(over)),
+            Err(over) => Err(self.leader.reject(over).into()),
         }
-    }
-
-    fn is_repeat(&self, command: &Command) -> bool {
-        self.leader.is_repeat(command)
-    }
-
-    fn admit_job(&self, command: &Command) -> Result<(), OpError> {
-        self.leader.admit_job(command)
     }
 
     fn renew(&mut self, mut sessions: Vec<SessionId>, number: RenewalNumber, ttl: Option<Ttl>) {
@@ -274,65 +262,58 @@ pub fn take_op(
         Op::Acquire(mut acquire) => {
             let session = acquire.session;
             let ticket = acquire.ticket;
-            let deferred = acquire.unless_repeated.take();
-            let is_job = acquire.marks_done;
-            let command = unless_rejected(leader, convert::acquire_command(acquire), deferred)
-                .and_then(|command| {
-                    if is_job {
-                        leader.admit_job(&command)?;
-                    }
-                    Ok(command)
-                });
-            submit(leader, stream, session, ticket, command);
+            let conditions = Conditions {
+                unless_repeated: acquire.unless_repeated.take(),
+                is_job: acquire.marks_done,
+            };
+            submit(leader, stream, session, ticket, convert::acquire_command(acquire), conditions);
         }
         Op::Cancel(cancel) => {
             let session = SessionId::new(cancel.session);
             let command = convert::cancel_command(&cancel);
             let is_noted = leader.streams().note_cancel(stream, session, cancel.ticket);
-            let is_accepted = submit(leader, stream, cancel.session, cancel.ticket, Ok(command));
+            let is_accepted = submit(
+                leader,
+                stream,
+                cancel.session,
+                cancel.ticket,
+                Ok(command),
+                Conditions::default(),
+            );
             if is_noted && !is_accepted {
                 leader.streams().forget_cancel(session, cancel.ticket);
             }
         }
         Op::Release(release) => {
-            let command = unless_rejected(leader, convert::release_command(&release), None);
-            submit(leader, stream, release.session, release.ticket, command);
+            let command = convert::release_command(&release);
+            submit(leader, stream, release.session, release.ticket, command, Conditions::default());
         }
         Op::Annotate(annotate) => {
             let session = annotate.session;
             let ticket = annotate.ticket;
-            let command = unless_rejected(leader, convert::annotate_command(annotate), None);
-            submit(leader, stream, session, ticket, command);
+            let command = convert::annotate_command(annotate);
+            submit(leader, stream, session, ticket, command, Conditions::default());
         }
         Op::Close(close) => {
             let session = SessionId::new(close.session);
-            submit(leader, stream, close.session, 0, Ok(Command::Close { session }));
+            submit(
+                leader,
+                stream,
+                close.session,
+                0,
+                Ok(Command::Close { session }),
+                Conditions::default(),
+            );
         }
     }
     None
 }
 
-/// Returns the command, or the error for the client.
-///
-/// `deferred` is a rate limit or quota error from the server that the client is connected to.
-/// Retries are exempt from such errors, and only the leader can reliably recognize a retry, so the
-/// decision is made here.
-fn unless_rejected(
-    leader: &impl Leader,
-    command: Checked<Command>,
-    deferred: Option<OpError>,
-) -> Result<Command, OpError> {
-    let command = command.map_err(|rejection| convert::op_error(&rejection))?;
-    match deferred {
-        Some(deferred) if !leader.is_repeat(&command) => Err(deferred),
-        _ => Ok(command),
-    }
-}
-
 fn take_open(leader: &mut impl Leader, stream: StreamId, open: v1::OpenSession) {
     let origin = Origin::Open { stream, key: open.key, attachment: open.attachment };
-    let command = unless_rejected(leader, convert::open_command(&open), open.unless_repeated);
-    let taken = command.and_then(|command| leader.submit(command, origin));
+    let command = convert::open_command(&open).map_err(|rejection| convert::op_error(&rejection));
+    let conditions = Conditions { unless_repeated: open.unless_repeated, is_job: false };
+    let taken = command.and_then(|command| leader.submit(command, conditions, origin));
     if let Err(error) = taken {
         leader.streams().push(stream, session_error(open.key, 0, error));
     }
@@ -367,11 +348,13 @@ fn submit(
     stream: StreamId,
     session: u64,
     ticket: u64,
-    command: Result<Command, OpError>,
+    command: Checked<Command>,
+    conditions: Conditions,
 ) -> bool {
     let id = SessionId::new(session);
+    let command = command.map_err(|rejection| convert::op_error(&rejection));
     let taken = command.and_then(|command| match leader.streams().is_attached(stream, id) {
-        true => leader.submit(command, Origin::Session { session: id, ticket }),
+        true => leader.submit(command, conditions, Origin::Session { session: id, ticket }),
         false => Err(not_attached()),
     });
     if let Err(error) = taken {
@@ -423,16 +406,4 @@ fn not_attached() -> OpError {
     let message =
         "the session is not attached to this stream: resume it first; nothing was executed";
     convert::error(reason::NOT_ATTACHED, message.to_owned())
-}
-
-fn not_taken_error(not_proposed: CommandRejected) -> OpError {
-    let (reason, message, retry_after_ms) = match not_proposed {
-        CommandRejected::NotLeader => {
-            (reason::NOT_LEADER, "the leader changed; nothing was executed", 50)
-        }
-        CommandRejected::Full => {
-            (reason::QUEUE_BUSY, "the leader's proposal queue is full; nothing was executed", 100)
-        }
-    };
-    OpError { reason: reason.to_owned(), message: message.to_owned(), retry_after_ms }
 }

@@ -9,11 +9,11 @@ use std::sync::atomic::Ordering;
 
 use lock_table::{Command, Contention, LockTable};
 use raftlock_proto::reason;
-use raftlock_proto::v1::OpError;
 
 use super::LocalLeader;
 pub use super::ledger::usage;
 use super::ledger::{self, OverQuota};
+use super::rejected::Rejected;
 use crate::auth::AclFile;
 use crate::observers::Shortage;
 use crate::responses::convert;
@@ -69,12 +69,12 @@ impl LocalLeader {
     }
 
     /// Counts and logs a rejection.
-    pub(super) fn reject(&self, OverQuota { principal, problem }: OverQuota) -> OpError {
+    pub(super) fn reject(&self, OverQuota { principal, problem }: OverQuota) -> Rejected {
         self.raft.machine().activity().note_rejection(Shortage::Quota);
         principal.refused.fetch_add(1, Ordering::Relaxed);
         if let Some(left_out) = principal.refusals.pass() {
             tracing::warn!(target: crate::auth::AUDIT, left_out, problem, "refused");
         }
-        convert::error(reason::LIMIT_REACHED, problem)
+        Rejected::Limited(convert::error(reason::LIMIT_REACHED, problem))
     }
 }

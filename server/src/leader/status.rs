@@ -1,6 +1,7 @@
 //! Converts errors to gRPC statuses, each with a machine-readable reason.
 //!
-//! - UNAVAILABLE: nothing was proposed. Retry on this server or another.
+//! - UNAVAILABLE: nothing was executed, except that a waiting `Lock` may be queued. Retry on this
+//!   server or another.
 //! - DEADLINE_EXCEEDED with `OUTCOME_UNKNOWN`: the request may have been executed. Retry with the
 //!   same request ID.
 //! - INVALID_ARGUMENT: the message names the field and its valid range.
@@ -75,15 +76,6 @@ pub fn single_server() -> Status {
 pub fn busy() -> Status {
     let message = "the server is overloaded; nothing was executed";
     with_reason(Code::Unavailable, reason::QUEUE_BUSY, message, Some(BUSY_WAIT))
-}
-
-/// The error message for a new lock or session while the leader's disk is low.
-pub const DISK_LOW: &str = "the leader is low on disk space and rejects new locks and sessions; nothing was executed. Renewals \
-     and releases still work";
-
-/// The leader is low on disk space. There is no retry delay, because an operator has to free space.
-pub fn disk_low() -> Status {
-    with_reason(Code::ResourceExhausted, reason::DISK_LOW, DISK_LOW, None)
 }
 
 /// The server is starting, draining or stopped.

@@ -10,7 +10,7 @@ use lock_table::{
 use raftlock_proto::v1::{OpError, SessionRequest, SessionResponse};
 
 use raftlock_server::session_streams::{
-    EventQueue, Leader, Origin, StreamId, Streams, respond_to_resume, take_op,
+    Conditions, EventQueue, Leader, Origin, StreamId, Streams, respond_to_resume, take_op,
 };
 
 /// A leader that commits immediately. It applies each client operation to the lock table as a
@@ -108,13 +108,9 @@ impl Leader for InstantLeader {
         &self.streams
     }
 
-    fn submit(&mut self, command: Command, origin: Origin) -> Result<(), OpError> {
+    fn submit(&mut self, command: Command, _: Conditions, origin: Origin) -> Result<(), OpError> {
         self.commit(command, origin);
         Ok(())
-    }
-
-    fn is_repeat(&self, command: &Command) -> bool {
-        self.table.is_repeat(command)
     }
 
     fn renew(&mut self, sessions: Vec<SessionId>, number: RenewalNumber, ttl: Option<Ttl>) {
