@@ -432,22 +432,28 @@ impl ServerFailure {
 
     /// Returns the error for the caller if the server failed to authenticate this client.
     pub(crate) fn auth_error(&self) -> Option<Error> {
-        let status: &tonic::Status = self.source.as_deref()?.downcast_ref()?;
+        let status = self.status()?;
         let is_unknown = status.code() == tonic::Code::Unauthenticated;
         is_unknown.then(|| Error::PermissionDenied(status.message().to_owned()))
     }
 
     /// Whether a call failed in the transport, as opposed to a timeout or a status from the server.
     pub(crate) fn is_transport_error(&self) -> bool {
-        let status = self.source.as_deref().and_then(|source| source.downcast_ref());
-        status.is_some_and(is_transport_error)
+        self.status().is_some_and(is_transport_error)
     }
 
-    /// Whether the server is too far behind the leader to serve a watch. Only the message
-    /// identifies this case, because the status has the same reason as, for example, an
-    /// expired JWT.
+    /// Whether the server is too far behind the leader to serve a watch.
     pub(crate) fn is_server_behind(&self) -> bool {
-        self.reason.contains("too far behind the leader")
+        self.status().is_some_and(|status| {
+            let info = status.get_details_error_info();
+            info.is_some_and(|info| info.metadata.contains_key(raftlock_proto::BEHIND_KEY))
+                // A 0.1.9 server says so only in its message.
+                || status.message().ends_with("too far behind the leader")
+        })
+    }
+
+    fn status(&self) -> Option<&tonic::Status> {
+        self.source.as_deref()?.downcast_ref()
     }
 
     pub(crate) fn from_status(status: tonic::Status) -> ServerFailure {
@@ -610,6 +616,23 @@ mod tests {
         assert_eq!(error.to_string(), text);
         assert_eq!(error.kind(), ErrorKind::WaitTimeout);
         assert!(error.is_retryable());
+    }
+
+    #[test]
+    fn a_server_that_is_behind_is_recognized_whatever_its_message() {
+        let is_behind = |key: &str| {
+            let metadata = [(key.to_owned(), "true".to_owned())];
+            let details = tonic_types::ErrorDetails::with_error_info(
+                reason::NOT_SERVING,
+                "raftlock",
+                metadata,
+            );
+            let status =
+                tonic::Status::with_error_details(tonic::Code::Unavailable, "why", details);
+            ServerFailure::from_status(status).is_server_behind()
+        };
+        assert!(is_behind(raftlock_proto::BEHIND_KEY));
+        assert!(!is_behind("other"));
     }
 
     #[test]

@@ -92,6 +92,10 @@ pub const NO_SINGLE_SERVER_KEY: &str = "raftlock-no-single-server";
 /// proxy reconnect.
 pub const SHARED_CONNECTION_KEY: &str = "raftlock-shared-connection";
 
+/// Key in the `ErrorInfo` metadata of [`reason::NOT_SERVING`]: the server is too far behind the
+/// leader to serve a watch.
+pub const BEHIND_KEY: &str = "behind";
+
 /// Maximum encoded size of a `SessionRequest`, in bytes. One log batch has room for 16 requests of
 /// this size.
 pub const SESSION_REQUEST_BYTES_MAX: usize = 64 * 1024;

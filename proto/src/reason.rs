@@ -46,7 +46,8 @@ pub const NOT_LEADER: &str = "NOT_LEADER";
 pub const SINGLE_SERVER: &str = "SINGLE_SERVER";
 /// `UNAVAILABLE`. The server is starting, shutting down, or too far behind the leader to serve a
 /// watch. Retry on another server. The request was not executed, except that a waiting `Lock` may
-/// already be queued: retry with the same `request_id` to keep its position.
+/// already be queued: retry with the same `request_id` to keep its position. If the server is
+/// behind, the `ErrorInfo` metadata has the key `behind`.
 pub const NOT_SERVING: &str = "NOT_SERVING";
 /// `UNAVAILABLE`. The leader, or the server that forwards to it, is overloaded. The request was not
 /// executed. Retry after the suggested delay.

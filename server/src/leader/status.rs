@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use lock_table::Rejection;
 use raftlock_proto::v1::OpError;
-use raftlock_proto::{SESSION_REQUEST_BYTES_MAX, reason};
+use raftlock_proto::{BEHIND_KEY, SESSION_REQUEST_BYTES_MAX, reason};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
@@ -88,9 +88,14 @@ pub fn not_serving(what: &str) -> Status {
     )
 }
 
-/// This server cannot serve a watch from its own lock table. The SDK matches this text.
+/// This server cannot serve a watch from its own lock table.
 pub fn too_far_behind() -> Status {
-    not_serving("too far behind the leader")
+    let metadata = HashMap::from([(BEHIND_KEY.to_owned(), "true".to_owned())]);
+    let mut details = ErrorDetails::with_error_info(reason::NOT_SERVING, DOMAIN, metadata);
+    details.set_retry_info(Some(ELECTION_WAIT));
+    // The SDK of 0.1.9 matches this text.
+    let message = "server unavailable: too far behind the leader";
+    Status::with_error_details(Code::Unavailable, message, details)
 }
 
 pub fn outcome_unknown() -> Status {
