@@ -9,9 +9,11 @@
 
 mod codec;
 pub mod limits;
+mod members;
 pub mod reason;
 
 pub use codec::WireCodec;
+pub use members::majority;
 
 /// The client API: the `RaftLock` and `Admin` services.
 #[allow(missing_docs, clippy::all, clippy::undocumented_unsafe_blocks)]

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use raftlock_proto::majority;
 use raftlock_proto::v1::{MemberStatus, StatusResponse};
 
 use super::admin::AdminService;
@@ -13,15 +14,13 @@ const LOG_EVERY: Duration = Duration::from_secs(5);
 /// If too few voters are alive to elect a leader, returns a message that names the dead voters and
 /// says what to do.
 pub fn lacks_voters(status: &StatusResponse) -> Option<String> {
-    let voters: Vec<&MemberStatus> =
-        status.members.iter().filter(|member| member.role == "voter").collect();
+    let voters: Vec<&MemberStatus> = status.voters().collect();
     if voters.is_empty() {
         return Some(without_membership(status));
     }
 
-    let dead: Vec<&MemberStatus> =
-        voters.iter().copied().filter(|voter| voter.state == "dead").collect();
-    let quorum = voters.len() / 2 + 1;
+    let dead: Vec<&MemberStatus> = voters.iter().copied().filter(|voter| voter.is_dead()).collect();
+    let quorum = majority(voters.len());
     let needed = quorum.saturating_sub(voters.len() - dead.len());
     if needed == 0 {
         return None;
@@ -52,7 +51,7 @@ pub async fn report_rebuilt_voters(admin: &AdminService) {
         }
 
         let status = admin.status_now();
-        let is_rebuilt = |member: &MemberStatus| member.role == "voter" && member.address_taken;
+        let is_rebuilt = |member: &MemberStatus| member.is_voter() && member.address_taken;
         if status.members.iter().any(is_rebuilt)
             && let Some(advice) = lacks_voters(&status)
         {

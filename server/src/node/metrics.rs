@@ -7,6 +7,7 @@ use std::fmt::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use raftlock_proto::majority;
 use raftlock_proto::v1::{MemberStatus, StatusResponse};
 
 use crate::api::middleware::call_metrics::CallCounts;
@@ -102,7 +103,7 @@ fn server(page: &mut MetricsPage, observed: &Observed) {
     page.gauge(
         "raftlock_is_leader",
         "1 if this server is the leader, otherwise 0.",
-        (node.role == "leader").into(),
+        (node.is_leader()).into(),
     );
     page.gauge_if_known(
         "raftlock_term",
@@ -123,11 +124,9 @@ fn server(page: &mut MetricsPage, observed: &Observed) {
 }
 
 fn members(page: &mut MetricsPage, status: &StatusResponse) {
-    let voters = || status.members.iter().filter(|member| member.role == "voter");
-    let is_healthy =
-        |member: &&MemberStatus| member.state == "alive" && member.disk_problem.is_empty();
-    let all = voters().count();
-    let healthy = voters().filter(is_healthy).count();
+    let is_healthy = |member: &&MemberStatus| member.is_alive() && member.disk_problem.is_empty();
+    let all = status.voters().count();
+    let healthy = status.voters().filter(is_healthy).count();
 
     let count = |role, state| {
         let members =
@@ -145,7 +144,7 @@ fn members(page: &mut MetricsPage, status: &StatusResponse) {
         members,
     );
 
-    let tolerated = healthy as f64 - (all / 2 + 1) as f64;
+    let tolerated = healthy as f64 - majority(all) as f64;
     page.gauge(
         "raftlock_failures_tolerated",
         "Number of additional voters that can fail without losing the quorum. A voter whose disk is stalled, corrupt or too slow \

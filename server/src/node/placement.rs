@@ -23,6 +23,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use raftlock_proto::majority;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::members::roster::Roster;
@@ -309,7 +310,7 @@ fn reaches_quorum(me: u64, members: &[MemberView], counts: impl Fn(&MemberView) 
         let is_alive = member.liveness == Liveness::Alive && member.last_contact.is_some();
         member.id == me || (is_alive && counts(member))
     };
-    2 * voters().filter(responds).count() > voters().count()
+    voters().filter(responds).count() >= majority(voters().count())
 }
 
 /// Chooses the successor of a last-resort or unreachable leader. Its maps stay small, because their

@@ -1,6 +1,7 @@
 //! Validation of membership changes, as pure functions of the request and the membership.
 
 use lock_table::Limits;
+use raftlock_proto::majority;
 
 use crate::raft::{ChangeRejected, Member, MembershipState};
 
@@ -94,7 +95,7 @@ pub fn names<'a>(membership: &MembershipState, ids: impl IntoIterator<Item = &'a
 /// Lists the voters and the quorum size, for messages.
 pub fn describe_voters(membership: &MembershipState) -> String {
     let voters = &membership.voters;
-    let needed = match voters.len() / 2 + 1 {
+    let needed = match majority(voters.len()) {
         all if all == voters.len() => "all of them".to_owned(),
         some => format!("{some} of them"),
     };

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lock_table::{Command, Outcome, Settings};
+use raftlock_proto::majority;
 use raftlock_proto::v1::change_members_request::Change as AdminChange;
 use raftlock_proto::v1::{ReplaceMember, SetLimit};
 use tokio::sync::oneshot;
@@ -541,7 +542,7 @@ impl Controller {
     ) -> Result<(), ChangeRejected> {
         let dead: Vec<&u64> =
             voters.iter().filter(|id| self.liveness(**id) == Liveness::Dead).collect();
-        if 2 * (voters.len() - dead.len()) > voters.len() {
+        if voters.len() - dead.len() >= majority(voters.len()) {
             return Ok(());
         }
         Err(ChangeRejected::Not(format!(

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use openraft::async_runtime::{Instant as _, WatchReceiver};
+use raftlock_proto::majority;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::RaftHandle;
@@ -89,7 +90,7 @@ impl RaftHandle {
             let voters = self.membership().voters;
             let connected =
                 voters.iter().filter(|id| **id == self.me() || self.is_connected_to(**id));
-            if connected.count() > voters.len() / 2 {
+            if connected.count() >= majority(voters.len()) {
                 deadline = Instant::now() + RECONNECT_LIMIT;
             }
             sleep(CHECK_CONNECTIONS_EVERY).await;

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use raftlock_proto::majority;
 use tokio::sync::watch;
 
 use crate::raft::types::LeaderId;
@@ -71,7 +72,7 @@ impl Confirmations {
 
         voter_sets
             .iter()
-            .all(|voters| voters.iter().filter(has_confirmed).count() > voters.len() / 2)
+            .all(|voters| voters.iter().filter(has_confirmed).count() >= majority(voters.len()))
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::Instant as _;
 use openraft::{RaftMetrics, ServerState};
+use raftlock_proto::majority;
 
 use super::addresses::{AddressBook, newest};
 use super::network::Acknowledged;
@@ -63,7 +64,7 @@ impl StandingCheck {
 
         let cut_off =
             members.voter_ids().filter(|id| *id != me && gets_only_heartbeats(*id) == Some(true));
-        2 * cut_off.count() > members.voter_ids().count()
+        cut_off.count() >= majority(members.voter_ids().count())
     }
 }
 

@@ -232,5 +232,5 @@ impl SpawnedCluster {
 
 /// Whether the server reports that it is the leader.
 pub fn leads(status: &StatusResponse) -> bool {
-    status.node.as_ref().is_some_and(|server| server.role == "leader")
+    status.node.as_ref().is_some_and(|server| server.is_leader())
 }

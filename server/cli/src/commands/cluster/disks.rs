@@ -1,5 +1,6 @@
 //! What `raftlock health` says about disks that are stalled, corrupt, emptied or too slow.
 
+use raftlock_proto::majority;
 use raftlock_proto::v1::{MemberStatus, StatusResponse};
 use raftlock_server::LAG_MAX;
 
@@ -46,20 +47,20 @@ fn deletion<'a>(member: &MemberStatus, statuses: &'a [ServerStatus]) -> Option<&
 /// member is to be replaced at a time.
 pub fn warnings(view: &StatusResponse, statuses: &[ServerStatus]) -> Vec<String> {
     let mut affected = Vec::from_iter(
-        view.members.iter().filter(|member| member.state != "dead" && problem(member).is_some()),
+        view.members.iter().filter(|member| !member.is_dead() && problem(member).is_some()),
     );
     affected.sort_by_key(|member| (member.leader, &member.name));
 
-    let voters = || view.members.iter().filter(|member| member.role == "voter");
     let is_up = |member: &MemberStatus| {
-        member.state == "alive" && member.disk_problem != "stalled" && member.lag <= Some(LAG_MAX)
+        member.is_alive() && member.disk_problem != "stalled" && member.lag <= Some(LAG_MAX)
     };
     let is_damaged = |member: &MemberStatus| matches!(&*member.disk_problem, "corrupt" | "deleted");
-    let has_copy = voters().any(|voter| is_up(voter) && !is_damaged(voter));
+    let has_copy = view.voters().any(|voter| is_up(voter) && !is_damaged(voter));
     let is_spare = |member: &MemberStatus| {
-        let others = || voters().filter(|voter| voter.id != member.id);
+        let others = || view.voters().filter(|voter| voter.id != member.id);
         others().all(is_up)
-            && 2 * others().filter(|voter| voter.disk_problem != "slow").count() > voters().count()
+            && others().filter(|voter| voter.disk_problem != "slow").count()
+                >= majority(view.voters().count())
     };
 
     // A graceful shutdown copies the open WAL into its database, so that repair needs no
@@ -67,7 +68,7 @@ pub fn warnings(view: &StatusResponse, statuses: &[ServerStatus]) -> Vec<String>
     let lacks_only_wal =
         |member: &MemberStatus| deletion(member, statuses).is_some_and(|why| why.contains("-wal "));
     let may_stop = |member: &MemberStatus| match lacks_only_wal(member) {
-        true => is_spare(member) || (voters().count() < 3 && voters().all(is_up)),
+        true => is_spare(member) || (view.voters().count() < 3 && view.voters().all(is_up)),
         false => has_copy && is_damaged(member) && is_spare(member),
     };
     let next = affected.iter().find(|member| may_stop(member)).map(|member| member.id);

@@ -85,7 +85,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
 
     let view = restart_check::newest_view(&statuses);
     for member in view.iter().flat_map(|status| &status.members) {
-        if member.role == "voter" && member.state == "dead" {
+        if member.is_voter() && member.is_dead() {
             print::aside(format_args!(
                 "warning: voter {} is down; restart or replace it",
                 member.name
@@ -160,7 +160,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
 
 /// Why the cluster is rejecting new locks, if `status` is from the leader and gives a reason.
 fn no_new_locks(status: &StatusResponse) -> Option<&str> {
-    let leads = status.node.as_ref().is_some_and(|node| node.role == "leader");
+    let leads = status.node.as_ref().is_some_and(|node| node.is_leader());
     let yields = !status.ready && !status.other_cluster.is_empty();
     if !leads || yields {
         return None;

@@ -53,9 +53,8 @@ pub fn warnings(statuses: &[ServerStatus]) -> Vec<String> {
 /// The round trip to the slowest member of a voter's fastest quorum. `None` for a learner, or if
 /// too few voters respond.
 fn quorum_round_trip_us(view: &StatusResponse, views: &[&StatusResponse]) -> Option<u64> {
-    let voters = || view.members.iter().filter(|member| member.role == "voter");
     let id = view.node.as_ref()?.id;
-    if !voters().any(|voter| voter.id == id) {
+    if !view.voters().any(|voter| voter.id == id) {
         return None;
     }
 
@@ -66,10 +65,11 @@ fn quorum_round_trip_us(view: &StatusResponse, views: &[&StatusResponse]) -> Opt
         peer.members.iter().find(|member| member.id == id)?.round_trip_us
     };
 
-    let mut round_trips =
-        Vec::from_iter(voters().filter_map(|voter| voter.round_trip_us.max(inbound(voter.id))));
+    let mut round_trips = Vec::from_iter(
+        view.voters().filter_map(|voter| voter.round_trip_us.max(inbound(voter.id))),
+    );
     round_trips.sort_unstable();
-    let peers_in_quorum = voters().count() / 2;
+    let peers_in_quorum = view.voters().count() / 2;
     round_trips.get(peers_in_quorum.checked_sub(1)?).copied()
 }
 

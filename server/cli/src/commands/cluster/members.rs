@@ -125,7 +125,7 @@ fn awaited(change: &Change, view: &StatusResponse) -> String {
         let Change::Replace(ReplaceMember { new, .. }) = change else { return false };
         *new == member.name || *new == member.id.to_string()
     };
-    match view.members.iter().filter(is_new).find(|member| member.role == "learner") {
+    match view.members.iter().filter(is_new).find(|member| !member.is_voter()) {
         Some(MemberStatus { name, state, .. }) if state != "alive" => {
             format!("{name}, which is {state}")
         }

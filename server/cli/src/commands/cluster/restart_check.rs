@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftlock_proto::majority;
 use raftlock_proto::v1::{MemberStatus, NodeStatus, StatusResponse};
 use raftlock_server::LAG_MAX;
 
@@ -52,7 +53,7 @@ pub async fn ask_again(mut target: Target, earlier: &[ServerStatus]) -> Vec<Serv
 pub fn objections(statuses: &[ServerStatus], first: Option<&str>) -> Vec<String> {
     let Some(view) = newest_view(statuses) else { return statuses.iter().map(in_words).collect() };
     let view = disks::with_own_reports(view, statuses);
-    let mut voters: Vec<_> = view.members.iter().filter(|member| member.role == "voter").collect();
+    let mut voters: Vec<_> = view.voters().collect();
     voters.sort_by_key(|voter| &voter.name);
     let guessed = status_by_elimination(&view.members, statuses);
 
@@ -72,8 +73,8 @@ pub fn objections(statuses: &[ServerStatus], first: Option<&str>) -> Vec<String>
 
     // A slow voter matters only if a restart would make the quorum depend on it. If the quorum
     // already does, the restart may be the one that sets longer timeouts.
-    let needs_slow =
-        voters.iter().filter(|voter| voter.disk_problem != "slow").count() == voters.len() / 2 + 1;
+    let needs_slow = voters.iter().filter(|voter| voter.disk_problem != "slow").count()
+        == majority(voters.len());
     let others = voters
         .iter()
         .filter(|voter| first != Some(&voter.name) && (needs_slow || voter.disk_problem != "slow"));
@@ -139,7 +140,7 @@ fn status_by_elimination<'a>(
     members: &[MemberStatus],
     statuses: &'a [ServerStatus],
 ) -> Option<&'a ServerStatus> {
-    let voters = members.iter().filter(|member| member.role == "voter");
+    let voters = members.iter().filter(|member| member.is_voter());
     let unmatched_voters = voters.filter(|voter| own_status(voter, statuses).is_none()).count();
 
     let failed = statuses.iter().filter(|(_, response)| response.is_err());
@@ -201,7 +202,7 @@ fn broken_links(
         let mut seen = views
             .filter(|view| view.ready && is_from(view, other.id))
             .flat_map(|view| &view.members);
-        seen.any(|member| member.id == voter.id && member.state == "dead")
+        seen.any(|member| member.id == voter.id && member.is_dead())
     };
 
     let others: Vec<&str> =

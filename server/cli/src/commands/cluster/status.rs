@@ -161,7 +161,7 @@ fn facts(responses: &[&StatusResponse]) -> Vec<Vec<String>> {
 }
 
 fn members(status: &StatusResponse) -> String {
-    let voters = status.members.iter().filter(|member| member.role == "voter").count();
+    let voters = status.voters().count();
     match status.members.len() - voters {
         0 => format!("{voters} voting"),
         learners => format!("{voters} voting, {learners} non-voting"),
@@ -181,7 +181,7 @@ fn table(status: &StatusResponse) -> String {
 /// which members delay it because they are down or do not support the new version.
 fn state_machine_version(status: &StatusResponse) -> String {
     let newest = status.members.iter().map(|member| member.rules).max().unwrap_or_default();
-    let is_missing = |member: &&MemberStatus| member.rules < newest || member.state == "dead";
+    let is_missing = |member: &&MemberStatus| member.rules < newest || member.is_dead();
     let missing: Vec<&str> =
         status.members.iter().filter(is_missing).map(|member| &*member.name).collect();
 

@@ -7,12 +7,11 @@ const RECOMMENDED_VOTERS: [usize; 2] = [5, 3];
 
 /// Returns a note if the cluster has spare learners, which its operator may mistake for voters.
 pub fn note(view: &StatusResponse) -> Option<String> {
-    let voters: Vec<&MemberStatus> =
-        view.members.iter().filter(|member| member.role == "voter").collect();
+    let voters: Vec<&MemberStatus> = view.voters().collect();
 
     // A learner with a voter's name is that voter on a new disk, and is about to replace it.
     let is_spare = |member: &&MemberStatus| {
-        member.state != "dead" && !voters.iter().any(|voter| voter.name == member.name)
+        !member.is_dead() && !voters.iter().any(|voter| voter.name == member.name)
     };
     let spares = view.members.iter().filter(is_spare).count();
     if spares == 0 || voters.is_empty() {
