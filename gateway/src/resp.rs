@@ -1,16 +1,14 @@
 //! The Redis protocol: requests are arrays of bulk strings, and replies are RESP2 or RESP3.
 //!
-//! The decoder of the redis-protocol crate is not suited to untrusted input: it recurses into
-//! nested arrays, trusts declared lengths and rescans incomplete input. So [`Framer`] first finds
-//! the end of a request in one pass, and the decoder sees only complete, flat requests.
-//!
 //! Inline commands (plain lines of text) are accepted only for health checks. Any other line closes
 //! the connection. Otherwise a web page could make a browser send an HTTP request to this port,
 //! with commands in its body.
 
+use std::fmt::Display;
+use std::io::Write;
+use std::ops::Range;
+
 use bytes::{Buf, BytesMut};
-use redis_protocol::resp2::types::{BorrowedFrame, OwnedFrame};
-use redis_protocol::{resp2, resp3};
 
 use crate::rejection::Rejection;
 
@@ -24,9 +22,6 @@ pub const WORDS_MAX: usize = 256;
 /// The maximum number of digits in a length: more than any valid length needs, but too few
 /// to overflow.
 const DIGITS_MAX: usize = 9;
-
-/// Room for the type, the length or number, and the line ends of one encoded value.
-const ENVELOPE_BYTES: usize = 32;
 
 /// The commands that load balancers and health check scripts send as a plain line of text.
 const INLINE_COMMANDS: [&[u8]; 4] = [b"ping", b"auth", b"info", b"quit"];
@@ -64,33 +59,25 @@ impl Reply {
     pub fn encode(&self, protocol: Protocol, out: &mut Vec<u8>) {
         let one_line = |text: &str| text.replace(['\r', '\n'], " ");
         match self {
-            Reply::Nil if protocol == Protocol::Resp3 => append(out, 0, |room| {
-                resp3::encode::complete::encode_borrowed(
-                    room,
-                    &resp3::types::BorrowedFrame::Null,
-                    false,
-                )
-                .ok()
-            }),
-            Reply::Nil => scalar(out, 0, &BorrowedFrame::Null),
-            Reply::Status(text) => {
-                scalar(out, text.len(), &BorrowedFrame::SimpleString(one_line(text).as_bytes()))
+            Reply::Nil if protocol == Protocol::Resp3 => write_line(out, '_', ""),
+            Reply::Nil => write_line(out, '$', -1),
+            Reply::Status(text) => write_line(out, '+', one_line(text)),
+            Reply::Error(text) => write_line(out, '-', one_line(text)),
+            Reply::Integer(number) => write_line(out, ':', number),
+            Reply::Bulk(bytes) => {
+                write_line(out, '$', bytes.len());
+                out.extend_from_slice(bytes);
+                out.extend_from_slice(b"\r\n");
             }
-            Reply::Error(text) => scalar(out, text.len(), &BorrowedFrame::Error(&one_line(text))),
-            Reply::Integer(number) => scalar(out, 0, &BorrowedFrame::Integer(*number)),
-            Reply::Bulk(bytes) => scalar(out, bytes.len(), &BorrowedFrame::BulkString(bytes)),
             Reply::Array(items) => {
-                out.extend(format!("*{}\r\n", items.len()).bytes());
+                write_line(out, '*', items.len());
                 items.iter().for_each(|item| item.encode(protocol, out));
             }
-            // Encoded here because redis-protocol's maps are unordered, and some clients read the
-            // fields of HELLO by position.
             Reply::Map(fields) => {
-                let header = match protocol {
-                    Protocol::Resp2 => format!("*{}\r\n", 2 * fields.len()),
-                    Protocol::Resp3 => format!("%{}\r\n", fields.len()),
-                };
-                out.extend(header.bytes());
+                match protocol {
+                    Protocol::Resp2 => write_line(out, '*', 2 * fields.len()),
+                    Protocol::Resp3 => write_line(out, '%', fields.len()),
+                }
                 for (name, value) in fields {
                     Reply::text(*name).encode(protocol, out);
                     value.encode(protocol, out);
@@ -100,20 +87,8 @@ impl Reply {
     }
 }
 
-/// Encodes a value that is the same in both protocols.
-fn scalar(out: &mut Vec<u8>, payload_bytes: usize, frame: &BorrowedFrame<'_>) {
-    append(out, payload_bytes, |room| resp2::encode::encode_borrowed(room, frame, false).ok());
-}
-
-fn append(
-    out: &mut Vec<u8>,
-    payload_bytes: usize,
-    encode: impl FnOnce(&mut [u8]) -> Option<usize>,
-) {
-    let start = out.len();
-    out.resize(start + payload_bytes + ENVELOPE_BYTES, 0);
-    let length = encode(&mut out[start..]).expect("there is room for the payload and its envelope");
-    out.truncate(start + length);
+fn write_line(out: &mut Vec<u8>, marker: char, value: impl Display) {
+    write!(out, "{marker}{value}\r\n").expect("writing to a vector cannot fail");
 }
 
 /// Parses an integer as strictly as Redis does: no plus sign, spaces or leading zeros.
@@ -146,6 +121,8 @@ pub struct Framer {
     /// How many words of the current request remain to be scanned. `None` until its `*COUNT` line
     /// has been read.
     missing: Option<usize>,
+    /// Where the words that have been scanned are in the input.
+    words: Vec<Range<usize>>,
 }
 
 impl Framer {
@@ -189,6 +166,7 @@ impl Framer {
             match input.get(end - 2..end) {
                 None => return Ok(None),
                 Some(b"\r\n") => {
+                    self.words.push(self.scanned + header_bytes..end - 2);
                     self.scanned = end;
                     self.missing = Some(missing - 1);
                 }
@@ -196,17 +174,10 @@ impl Framer {
             }
         }
 
-        let length = std::mem::take(self).scanned;
-        let Ok(Some((OwnedFrame::Array(frames), _))) = resp2::decode::decode(&input[..length])
-        else {
-            return Err(malformed());
-        };
-        input.advance(length);
-
-        let word = |frame| {
-            if let OwnedFrame::BulkString(word) = frame { Ok(word) } else { Err(malformed()) }
-        };
-        frames.into_iter().map(word).collect::<Result<_, _>>().map(Some)
+        let words = self.words.drain(..).map(|word| input[word].to_vec()).collect();
+        input.advance(std::mem::take(&mut self.scanned));
+        self.missing = None;
+        Ok(Some(words))
     }
 
     fn next_inline(
@@ -292,8 +263,25 @@ mod tests {
         }
     }
 
+    /// Takes one request from `input`, and panics unless it is well-formed.
+    fn naive(input: &mut &[u8]) -> Vec<Word> {
+        fn length(input: &mut &[u8], marker: char) -> usize {
+            let mut line = String::new();
+            std::io::BufRead::read_line(input, &mut line).unwrap();
+            line.strip_prefix(marker).unwrap().strip_suffix("\r\n").unwrap().parse().unwrap()
+        }
+
+        let mut words = Vec::new();
+        for _ in 0..length(input, '*') {
+            let bytes = length(input, '$');
+            words.push(input[..bytes].to_vec());
+            *input = input[bytes..].strip_prefix(b"\r\n").unwrap();
+        }
+        words
+    }
+
     #[test]
-    fn parsing_fuzzed_input_is_independent_of_chunking_and_matches_redis_protocol() {
+    fn parsing_fuzzed_input_is_independent_of_chunking_and_matches_a_naive_parser() {
         const BYTES: &[u8] = b"*$\r\n-+:_%0123456789a\0\xff";
         for seed in 0..5_000 {
             let mut random = fastrand::Rng::with_seed(seed);
@@ -319,13 +307,7 @@ mod tests {
             assert_eq!(parse(&input, || random.usize(1..9)), whole, "seed {seed}");
             let mut rest = &input[..];
             for words in whole.0 {
-                let (frame, length) = resp2::decode::decode(rest).unwrap().unwrap();
-                assert_eq!(
-                    frame,
-                    OwnedFrame::Array(words.into_iter().map(OwnedFrame::BulkString).collect()),
-                    "seed {seed}"
-                );
-                rest = &rest[length..];
+                assert_eq!(words, naive(&mut rest), "seed {seed}");
             }
         }
     }
