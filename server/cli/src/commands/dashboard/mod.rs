@@ -31,6 +31,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::{Value, json};
+use subtle::ConstantTimeEq;
 use tokio::net::TcpListener;
 
 use crate::args::target::Target;
@@ -215,7 +216,8 @@ impl DashboardServer<'_> {
         }
 
         let shown = headers.get(AUTHORIZATION).map_or(&b""[..], |shown| shown.as_bytes());
-        if !constant_time_eq(shown, format!("Bearer {}", self.key).as_bytes()) {
+        // Compare in constant time, so that timing does not reveal how much of a key is correct.
+        if shown.ct_ne(format!("Bearer {}", self.key).as_bytes()).into() {
             return reject(StatusCode::UNAUTHORIZED, "key", "invalid access key");
         }
 
@@ -267,12 +269,6 @@ fn is_same_origin(headers: &HeaderMap) -> bool {
     let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     headers.get(ORIGIN).is_none_or(|origin| origin == format!("http://{host}").as_str())
         && headers.get("sec-fetch-site").is_none_or(|site| site == "same-origin")
-}
-
-/// Compares in constant time, so that timing does not reveal how much of a key is correct.
-fn constant_time_eq(shown: &[u8], wanted: &[u8]) -> bool {
-    shown.len() == wanted.len()
-        && shown.iter().zip(wanted).fold(0, |differ, (a, b)| differ | (a ^ b)) == 0
 }
 
 fn file(path: &str, addition: Option<&PageAddition<'_>>) -> (StatusCode, &'static str, String) {
