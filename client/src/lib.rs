@@ -120,7 +120,7 @@ pub use net::{single_server, tls};
 pub use schedule::Schedule;
 pub use sigterm::stop_on_sigterm;
 #[doc(hidden)]
-pub use system::{auth_token, environment, listen, process, small_file, steady};
+pub use system::{address::host_of, auth_token, environment, listen, process, small_file, steady};
 pub use tokio_util::sync::CancellationToken;
 pub use watch::Watch;
 

@@ -34,6 +34,7 @@ use tokio_rustls::rustls::{
     AlertDescription, CertificateError, ClientConfig as TlsConfig, Error, RootCertStore,
 };
 
+use crate::system::address::host_of;
 use crate::system::environment::{Connection, Dial};
 
 /// The ALPN name of HTTP/2 (RFC 9113, 3.2).
@@ -392,9 +393,7 @@ where
 
 /// Extracts the host from `host:port`, in the form that certificates use.
 fn server_name(endpoint: &str) -> io::Result<ServerName<'static>> {
-    let host = endpoint.rsplit_once(':').map_or(endpoint, |(host, _)| host);
-    let host = host.trim_start_matches('[').trim_end_matches(']');
-    let name = ServerName::try_from(host.to_owned());
+    let name = ServerName::try_from(host_of(endpoint).to_owned());
     name.map_err(|_| {
         io::Error::new(io::ErrorKind::InvalidInput, "host name is not a valid TLS server name")
     })

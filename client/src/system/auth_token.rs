@@ -7,6 +7,8 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::address::host_of;
+
 /// The size limit for an auth token. It leaves room for the other headers, because servers reject a
 /// request with more than 16 KiB of headers. A Microsoft Entra ID token that lists the maximum of
 /// 200 groups is about 13 KiB.
@@ -77,8 +79,7 @@ impl AuthToken {
 
 /// Whether a connection to `host:port` stays on this machine.
 pub fn is_this_machine(address: &str) -> bool {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    let host = host.trim_start_matches('[').trim_end_matches(']');
+    let host = host_of(address);
     host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 

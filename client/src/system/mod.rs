@@ -1,6 +1,7 @@
 //! Clocks, threads, files, sockets and the process. The public modules are shared with the server,
 //! the CLI and the gateway.
 
+pub(crate) mod address;
 pub mod auth_token;
 pub(crate) mod blocking;
 pub(crate) mod caller;

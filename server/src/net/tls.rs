@@ -154,8 +154,7 @@ impl NodeTls {
     /// Logs a warning if this server's certificate is not valid for its advertised address, because
     /// clients would reject it.
     pub fn check_address(&self, address: &str) {
-        let host =
-            address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+        let host = raftlock::host_of(address);
         let current = self.directory.in_use();
         let own = webpki::EndEntityCert::try_from(&current.own);
         if let Ok(own) = own
