@@ -46,7 +46,8 @@ pub fn execute(args: Args) -> Result<(), Failure> {
     let text = raftlock_server::read_text(&args.file).map_err(|error| wrong(error.to_string()))?;
 
     // No TOML document starts with a brace.
-    let is_json = text.trim_start().starts_with('{');
+    let is_json = text.trim_start().starts_with('{')
+        || args.file.extension().is_some_and(|extension| extension == "json");
     if is_json && args.may.is_empty() {
         let keys = KeySet::parse(&text).map_err(wrong)?;
         for why in &keys.skipped {

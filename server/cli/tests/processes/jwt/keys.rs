@@ -84,6 +84,8 @@ fn check_validates_jwks_files_and_names_the_issuers_of_an_acl_file() {
     check("jwks.json").exits(0).complains(&["warning: key 1 is malformed"]);
     replace_file(&files.jwks(), "{\"keys\": []}");
     check("jwks.json").exits(2).complains(&["no usable signing key"]);
+    replace_file(&files.jwks(), "// our keys\n{\"keys\": []}");
+    check("jwks.json").exits(2).complains(&["line 1", "invalid JSON"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
