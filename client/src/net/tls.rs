@@ -55,7 +55,7 @@ pub type TlsIdentity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
 /// The contents of a certificate directory. Does not implement `Debug`, because it contains the
 /// private key.
-#[derive(PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct TlsFiles {
     ca: Vec<u8>,
     /// The operating system's root certificates. If not empty, they are used instead of `ca`.
@@ -296,7 +296,9 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
         let is_due = self.loaded().next_read.take_if(|at| *at <= Instant::now()).is_some();
         if is_due {
             let directory = self.clone();
-            let reload = crate::system::blocking::run(move || directory.reload());
+            let reload = crate::system::blocking::run(move || {
+                directory.reload(TlsFiles::read(&directory.path))
+            });
             if let Ok(Err(_)) = timeout(READ_LIMIT, reload).await {
                 // No thread could be started for the reload, so let the next connection retry.
                 self.loaded().next_read = Some(Instant::now());
@@ -311,17 +313,17 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
         self.loaded().config.clone()
     }
 
-    /// Reloads the files, and logs each distinct error once. May block. Calls must not overlap, so
-    /// use either this method or [`current`](Self::current).
-    pub fn reload(&self) -> Result<(), FilesRejected> {
-        let read = self.read_changed();
+    /// Applies the result of reading the files, and logs each distinct error once. Calls must not
+    /// overlap, so use either this method or [`current`](Self::current).
+    pub fn reload(&self, files: io::Result<TlsFiles>) -> Result<(), FilesRejected> {
+        let parsed = self.parse_if_changed(files);
         let folder = self.path.display();
 
         let mut loaded = self.loaded();
         loaded.next_read = Some(Instant::now() + READ_INTERVAL);
         // Unlock before logging. The subscriber may block, and every new connection needs
         // the mutex.
-        match read {
+        match parsed {
             Ok(new) => {
                 loaded.rejection = None;
                 if let Some((files, config)) = new {
@@ -347,11 +349,13 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
         }
     }
 
-    /// Reads the files, and builds their configuration unless they are the ones in use. The mutex
-    /// is not held while parsing, because large CRLs are slow.
-    fn read_changed(&self) -> Result<Option<(TlsFiles, Arc<C>)>, FilesRejected> {
+    /// The mutex is not held while parsing, because large CRLs are slow.
+    fn parse_if_changed(
+        &self,
+        files: io::Result<TlsFiles>,
+    ) -> Result<Option<(TlsFiles, Arc<C>)>, FilesRejected> {
         let invalid = |error| FilesRejected { error, would_open: false };
-        let files = TlsFiles::read(&self.path).map_err(invalid)?;
+        let files = files.map_err(invalid)?;
         if files == self.loaded().files {
             return Ok(None);
         }

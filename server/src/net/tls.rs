@@ -271,9 +271,20 @@ impl NodeTls {
 }
 
 fn reloader(path: &Path, directory: Arc<TlsDirectory<NodeTlsConfigs>>) -> Arc<Reloader> {
+    let read_from = path.to_owned();
+    let mut last_read = None;
     let mut logged_end = None;
     Reloader::new("tls", path, FileState::Valid, move || {
-        if let Err(rejected) = directory.reload() {
+        // A partly copied `ca.crt` or `crl.pem` can be valid, so wait until the files have settled.
+        let files = TlsFiles::read(&read_from);
+        if let Ok(files) = &files
+            && last_read.as_ref() != Some(files)
+        {
+            last_read = Some(files.clone());
+            return FileState::Changing;
+        }
+
+        if let Err(rejected) = directory.reload(files) {
             return FileState::Invalid { prevents_start: !rejected.would_open };
         }
 
