@@ -217,7 +217,11 @@ impl AdminService {
 /// Only the server's log has the cause, because an error may quote a file that the caller of
 /// `Status` is not allowed to read.
 fn reload_failure(file: &Reloader) -> Option<ReloadFailure> {
-    let FileState::Invalid { prevents_start } = file.state() else { return None };
+    let prevents_start = match file.state() {
+        FileState::Valid | FileState::Changing => return None,
+        FileState::Expired => true,
+        FileState::Invalid { prevents_start } => prevents_start,
+    };
     let path = file.path.display().to_string();
     Some(ReloadFailure { flag: file.flag.to_owned(), path, prevents_start })
 }

@@ -296,7 +296,7 @@ fn reloader(path: &Path, directory: Arc<TlsDirectory<NodeTlsConfigs>>) -> Arc<Re
                         "tls.crt has expired; replace it before you restart this server"
                     );
                 }
-                FileState::Invalid { prevents_start: true }
+                FileState::Expired
             }
             _ => FileState::Valid,
         }

@@ -33,7 +33,9 @@ pub enum FileState {
     Valid,
     /// The file may be partly written. It is read again after [`WRITE_TIME`].
     Changing,
-    /// The file needs an operator's attention, and the log says why.
+    /// The file is in use, but the server would refuse to start with it now.
+    Expired,
+    /// The file was rejected, at least in part, and the log says why.
     Invalid {
         /// Whether the server would refuse to start with this file.
         prevents_start: bool,
