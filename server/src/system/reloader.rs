@@ -120,8 +120,10 @@ impl Reloader {
         if inline {
             return load();
         }
-        let loaded = tokio::task::spawn_blocking(load).await;
-        loaded.unwrap_or(FileState::Invalid { prevents_start: true })
+        tokio::task::spawn_blocking(load).await.unwrap_or_else(|error| {
+            tracing::error!(file = %self.path.display(), %error, "failed to reload a file");
+            FileState::Invalid { prevents_start: false }
+        })
     }
 }
 
