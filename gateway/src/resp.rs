@@ -121,7 +121,7 @@ pub struct Framer {
     /// How many words of the current request remain to be scanned. `None` until its `*COUNT` line
     /// has been read.
     missing: Option<usize>,
-    /// Where the words that have been scanned are in the input.
+    /// The byte ranges of the words scanned so far.
     words: Vec<Range<usize>>,
 }
 

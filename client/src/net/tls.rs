@@ -263,8 +263,8 @@ struct Loaded<C> {
 #[derive(Debug)]
 pub struct FilesRejected {
     error: io::Error,
-    /// Whether [`TlsDirectory::open`] would accept the files. Unlike a reload, it does not mind
-    /// that an optional file was removed.
+    /// Whether [`TlsDirectory::open`] would accept the files. Unlike a reload, it accepts the
+    /// removal of an optional file.
     pub would_open: bool,
 }
 

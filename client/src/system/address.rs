@@ -1,4 +1,4 @@
-//! Takes `host:port` addresses apart.
+//! Parses `host:port` addresses.
 
 /// The host of `host:port`, without the brackets of an IPv6 address. Not part of the stable API.
 pub fn host_of(address: &str) -> &str {

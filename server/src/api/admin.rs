@@ -66,8 +66,8 @@ impl AdminService {
 
     /// Every file that this server reloads.
     pub fn reloaders(&self) -> impl Iterator<Item = &Arc<Reloader>> {
-        let of_acl = self.acl.iter().flat_map(|acl| acl.reloaders());
-        of_acl.chain(self.tls.iter().map(|tls| &tls.reloader))
+        let acl_files = self.acl.iter().flat_map(|acl| acl.reloaders());
+        acl_files.chain(self.tls.iter().map(|tls| &tls.reloader))
     }
 
     /// Returns the cluster status as this server sees it.
@@ -214,8 +214,8 @@ impl AdminService {
     }
 }
 
-/// Only the server's log has the cause, because an error may quote a file that the caller of
-/// `Status` is not allowed to read.
+/// Describes a file that needs attention. Only the server's log has the cause, because an error may
+/// quote a file that the caller of `Status` is not allowed to read.
 fn reload_failure(file: &Reloader) -> Option<ReloadFailure> {
     let prevents_start = match file.state() {
         FileState::Valid | FileState::Changing => return None,

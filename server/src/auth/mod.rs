@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! file          parses the ACL file (`--auth`), and looks up principals by their credentials
-//! reload        puts a changed ACL file into use
+//! reload        applies changes to the ACL file
 //! table         the schema of one principal's table in the ACL file
 //! jwt           verifies JWTs with the keys of `--jwks`
 //! principal     a principal's permission checks, and the owner names and sessions that belong to it

@@ -1,4 +1,4 @@
-//! Puts a changed ACL file into use. If the file is invalid, the last valid version stays in use.
+//! Applies changes to the ACL file. If the file is invalid, the last valid version stays in use.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

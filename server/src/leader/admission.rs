@@ -1,5 +1,6 @@
-//! Decides whether the leader accepts a command, for session streams and unary calls alike. It may
-//! be overloaded, low on disk space, or out of room for done marks. Quotas are in `quota.rs`.
+//! Decides whether the leader accepts a command, for session streams and unary calls alike. The
+//! leader may be overloaded, low on disk space, or out of room for done marks. Quotas are in
+//! `quota.rs`.
 
 use lock_table::{Command, MidBatchView, Ttl};
 use raftlock_proto::reason;
@@ -20,7 +21,7 @@ use crate::responses::convert;
 /// be rejected.
 const FRESH_MS_MAX: u64 = 500;
 
-/// What admission must know about a request besides its command.
+/// The properties of a request that affect its admission.
 #[derive(Default)]
 pub struct Conditions {
     /// A rate limit or quota error from the server that the client is connected to. Retries are

@@ -103,7 +103,7 @@ fn server(page: &mut MetricsPage, observed: &Observed) {
     page.gauge(
         "raftlock_is_leader",
         "1 if this server is the leader, otherwise 0.",
-        (node.is_leader()).into(),
+        node.is_leader().into(),
     );
     page.gauge_if_known(
         "raftlock_term",

@@ -26,7 +26,7 @@ const READ_LIMIT: Duration = Duration::from_secs(1);
 /// The interval between the two reads that tell whether a file is still being written.
 const WRITE_TIME: Duration = Duration::from_secs(1);
 
-/// What one read of a file has found.
+/// The result of reading a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileState {
     /// The file is in use.
@@ -42,10 +42,10 @@ pub enum FileState {
     },
 }
 
-/// Reads a file, and puts it into use if it is valid. May block.
+/// Reads a file, and applies it if it is valid. May block.
 type Load = dyn FnMut() -> FileState + Send;
 
-/// Keeps one file current.
+/// Reloads one file.
 pub struct Reloader {
     /// The flag that names the file, without its dashes.
     pub flag: &'static str,
@@ -137,7 +137,7 @@ mod tests {
 
     /// Runs a reloader whose reads find `states`, and then a valid file. Also returns the number
     /// of reads.
-    fn finding(states: &'static [FileState]) -> (Arc<Reloader>, Arc<AtomicU64>) {
+    fn reloader_with(states: &'static [FileState]) -> (Arc<Reloader>, Arc<AtomicU64>) {
         let reads = Arc::new(AtomicU64::new(0));
         let counted = reads.clone();
         let load = move || {
@@ -151,7 +151,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn each_reload_waits_for_a_new_read_and_reads_are_paced() {
-        let (reloader, reads) = finding(&[INVALID]);
+        let (reloader, reads) = reloader_with(&[INVALID]);
         let began = Instant::now();
         assert!(reloader.reload().await);
         assert_eq!(reloader.state(), INVALID);
@@ -163,7 +163,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_changing_file_keeps_its_state_and_requests_do_not_shorten_the_wait() {
-        let (reloader, reads) = finding(&[INVALID, FileState::Changing]);
+        let (reloader, reads) = reloader_with(&[INVALID, FileState::Changing]);
         assert!(reloader.reload().await);
         assert!(!reloader.reload().await);
         reloader.request();
