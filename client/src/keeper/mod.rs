@@ -528,6 +528,7 @@ impl Keeper {
         // this time.
         let now = self.now();
         let mut due: BTreeMap<Option<Duration>, Vec<u64>> = BTreeMap::new();
+        let mut urgent = false;
         for slot in self.sessions.awake() {
             let session = self.sessions.get_mut(slot).expect("awake sessions exist");
             let Some(id) = session.id() else { continue };
@@ -536,24 +537,27 @@ impl Keeper {
                     self.streams.random().around(session.renewal_interval(), RENEWAL_SPREAD);
                 let ttl = session.queue_renewal(now, number, next_in);
                 due.entry(ttl).or_default().push(id.0);
+                urgent |= session.is_extending();
             }
         }
 
         for (ttl, sessions) in due {
             for sessions in sessions.chunks(RENEWED_TOGETHER) {
-                self.push_renewal(number, ttl, sessions);
+                self.push_renewal(v1::RenewSessions {
+                    sessions: sessions.to_vec(),
+                    number: number.0,
+                    ttl_ms: ttl.map_or(0, millis),
+                    urgent,
+                });
             }
         }
     }
 
-    fn push_renewal(&mut self, number: Number, ttl: Option<Duration>, sessions: &[u64]) {
-        let count = sessions.len();
-        log!(self.reporter.log, TRACE, [], number = number.0, sessions = count, "renewal queued");
-        self.streams.push(Op::Renew(v1::RenewSessions {
-            sessions: sessions.to_vec(),
-            number: number.0,
-            ttl_ms: ttl.map_or(0, millis),
-        }));
+    fn push_renewal(&mut self, renewal: v1::RenewSessions) {
+        let number = renewal.number;
+        let sessions = renewal.sessions.len();
+        log!(self.reporter.log, TRACE, [], number = number, sessions = sessions, "renewal queued");
+        self.streams.push(Op::Renew(renewal));
     }
 
     /// Queues the opens and resumes that are due, and the operations of attached sessions.

@@ -449,7 +449,11 @@ mod tests {
         for ticket in 1..=5_000 {
             queue.push(acquire_of(ticket, 1, 100));
         }
-        queue.push(Op::Renew(v1::RenewSessions { sessions: vec![1], number: 2, ttl_ms: 0 }));
+        queue.push(Op::Renew(v1::RenewSessions {
+            sessions: vec![1],
+            number: 2,
+            ..Default::default()
+        }));
         let first = queue.message().unwrap();
         assert!(matches!(first.ops[0].op, Some(Op::Renew(_))));
         assert!(!queue.is_empty());

@@ -427,7 +427,7 @@ impl ClientSession {
             || self.owes_renewal
             || self.tickets.is_asking()
             || self.tickets.is_unconfirmed()
-            || !self.extends.is_empty()
+            || self.is_extending()
     }
 
     pub(crate) fn renew_now(&mut self, now: Now) {
@@ -444,6 +444,10 @@ impl ClientSession {
         self.extends.push((request, None));
         self.renew_now(now);
         has_changed
+    }
+
+    pub(crate) fn is_extending(&self) -> bool {
+        !self.extends.is_empty()
     }
 
     pub(crate) fn forget_extend(&mut self, request: CallId) {

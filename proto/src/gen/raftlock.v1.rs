@@ -868,6 +868,9 @@ pub struct RenewSessions {
     /// A new TTL for all of the sessions, in milliseconds. If 0, each session keeps its TTL.
     #[prost(uint64, tag = "3")]
     pub ttl_ms: u64,
+    /// Set this if a caller is waiting for the renewal. Otherwise the leader delays it by up to 40 ms, to share a commit with other renewals.
+    #[prost(bool, tag = "4")]
+    pub urgent: bool,
 }
 /// Acquires one lock, or up to 64 locks atomically under one fencing token. The server responds with `TicketOutcome`.
 /// While the request is waiting, renew the session every 3 seconds (see `unheard_ms` in `Granted`).

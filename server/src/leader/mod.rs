@@ -192,6 +192,9 @@ pub trait Leader {
 
     /// Submits renewals of attached sessions.
     fn renew(&mut self, sessions: Vec<SessionId>, number: RenewalNumber, ttl: Option<Ttl>);
+
+    /// Commits the submitted renewals without waiting for others.
+    fn hurry_renewals(&mut self) {}
 }
 
 /// The production implementation of [`Leader`], which exists for the duration of one message.
@@ -239,6 +242,10 @@ impl Leader for Intake<'_> {
             sessions.retain(|session| is_attached(*session));
             self.leader.proposer.renew(sessions, number, ttl);
         });
+    }
+
+    fn hurry_renewals(&mut self) {
+        self.leader.proposer.hurry_renewals();
     }
 }
 
@@ -336,6 +343,10 @@ fn take_renewal(leader: &mut impl Leader, stream: StreamId, renew: &v1::RenewSes
     let attached = |session: &SessionId| leader.streams().is_attached(stream, *session);
     let (ours, others): (Vec<SessionId>, Vec<SessionId>) = sessions.partition(attached);
     leader.renew(ours, RenewalNumber::new(renew.number), ttl);
+    if renew.urgent {
+        leader.hurry_renewals();
+    }
+
     for session in others {
         leader.streams().push(stream, session_error(0, session.get(), not_attached()));
     }

@@ -6,8 +6,8 @@
 //! reaches a quorum. A batch is never proposed twice or in another serving term. If openraft
 //! rejects a batch before appending it, the commands return to the queue, and go into a new batch
 //! with a new time. While one batch is being replicated, the next one fills. No timer delays a
-//! batch, except that some commands linger briefly, to share a batch with others: renewals, other
-//! non-urgent commands, and those of requests that have a backlog behind them.
+//! batch, except that some commands linger briefly, to share a batch with others: background
+//! renewals, other non-urgent commands, and those of requests that have a backlog behind them.
 //!
 //! Invariants:
 //! - No lease expires because its renewal is waiting in the queue. A batch takes all queued
@@ -175,19 +175,21 @@ impl Proposer {
         }
 
         state.queue.push(command, origin, class);
-        // A commit costs about as much CPU time as a hundred commands, so wait for the requests
-        // that are about to add theirs.
-        let is_backlogged = || {
-            RequestBacklog::on_drain(|| {
-                let shared = self.0.clone();
-                Box::new(move || shared.end_lingering())
-            })
-        };
-        state.queue.lingering += usize::from(lingers || is_backlogged());
+        state.queue.lingering += usize::from(lingers || self.lingers_until_drained());
 
         drop(state);
         notify_when_idle(&self.0.wake);
         Ok(())
+    }
+
+    /// Whether the current request has a backlog behind it. If so, lingering ends when that backlog
+    /// is drained. A commit costs about as much CPU time as a hundred commands, so it pays to wait
+    /// for the requests that are about to add theirs.
+    fn lingers_until_drained(&self) -> bool {
+        RequestBacklog::on_drain(|| {
+            let shared = self.0.clone();
+            Box::new(move || shared.end_lingering())
+        })
     }
 
     /// Queues a command that the leader issues to finish an admitted request, such as restarting
@@ -221,6 +223,16 @@ impl Proposer {
         let Ok(mut state) = self.0.lock_open() else { return };
         for session in sessions {
             state.queue.renew(session, number, ttl);
+        }
+        drop(state);
+        notify_when_idle(&self.0.wake);
+    }
+
+    /// Makes the queued renewals as urgent as a command, because a caller is waiting for one.
+    pub fn hurry_renewals(&self) {
+        let Ok(mut state) = self.0.lock_open() else { return };
+        if state.queue.hurry_renewals() {
+            state.queue.lingering += usize::from(self.lingers_until_drained());
         }
         drop(state);
         notify_when_idle(&self.0.wake);

@@ -76,12 +76,15 @@ pub(super) struct ProposalQueue {
     /// batches already.
     encoded: Vec<u8>,
     taken_bytes: usize,
-    /// How many of the queued commands may wait to share a batch. Reset whenever a batch is taken.
+    /// How many of the queued commands and urgent renewals may wait to share a batch. Reset
+    /// whenever a batch is taken.
     pub lingering: usize,
     /// The number and size of the queued commands in each [`CommandClass`].
     backlogs: [Backlog; 4],
     /// At most one renewal per session, because the newest supersedes the others.
     renewals: BTreeMap<SessionId, (RenewalNumber, Option<Ttl>)>,
+    /// How many callers are waiting for queued renewals.
+    urgent_renewals: usize,
 }
 
 #[derive(Debug)]
@@ -99,6 +102,8 @@ pub(super) struct Taken {
     /// The encoded renewals followed by the encoded commands, as [`Batch::seal`] expects them.
     pub content: Vec<u8>,
     pub renewals: u64,
+    /// How many callers are waiting for those renewals.
+    pub urgent_renewals: usize,
     /// Whether all queued renewals fit into the batch.
     pub complete: bool,
     /// The recipient of each command's outcome, in command order.
@@ -121,9 +126,9 @@ impl ProposalQueue {
             && !(is_shed_early && backlog.commands >= ADMITTED_MIN && is_delayed())
     }
 
-    /// Whether a command is queued that must not wait.
-    pub fn has_urgent_commands(&self) -> bool {
-        self.commands.len() > self.lingering
+    /// Whether a command or renewal is queued that must not wait.
+    pub fn is_urgent(&self) -> bool {
+        self.commands.len() + self.urgent_renewals > self.lingering
     }
 
     pub fn is_empty(&self) -> bool {
@@ -154,11 +159,21 @@ impl ProposalQueue {
         }
     }
 
+    /// Notes that a caller is waiting for a renewal. Returns false if no renewal is queued anymore.
+    pub fn hurry_renewals(&mut self) -> bool {
+        if self.renewals.is_empty() {
+            return false;
+        }
+        self.urgent_renewals += 1;
+        true
+    }
+
     /// Takes the content of the next batch off the queue: renewals, then commands, as many as fit.
     pub fn take(&mut self) -> Taken {
         const ROOM: usize = BATCH_BYTES_MAX - SEAL_BYTES_MAX;
         self.lingering = 0;
-        let mut taken = Taken { complete: true, ..Taken::default() };
+        let urgent_renewals = std::mem::take(&mut self.urgent_renewals);
+        let mut taken = Taken { complete: true, urgent_renewals, ..Taken::default() };
 
         while let Some(entry) = self.renewals.first_entry() {
             let (number, ttl) = *entry.get();

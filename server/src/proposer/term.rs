@@ -192,7 +192,7 @@ impl<'a> Term<'a> {
         let linger = self.linger.take();
         let taken = self.shared.take(|queue| {
             let now = Instant::now();
-            let is_due = queue.has_urgent_commands()
+            let is_due = queue.is_urgent()
                 || linger.is_some_and(|until| until <= now)
                 || (more_due && nothing_in_flight)
                 || (tick_due && time_matters);
@@ -210,7 +210,7 @@ impl<'a> Term<'a> {
         self.stamp = self.stamp.wrapping_add(1);
         self.pipeline.add(BatchInFlight {
             stamp: self.stamp,
-            commands: taken.origins.len(),
+            commands: taken.origins.len() + taken.urgent_renewals,
             bytes: taken.content.len(),
             closed: Instant::now(),
             dt: Duration::from_millis(dt_ms),

@@ -7,6 +7,7 @@ mod compaction;
 mod copies;
 mod corruption;
 mod failover;
+mod latency;
 mod members;
 mod partitions;
 mod periodic_jobs;

@@ -202,7 +202,7 @@ impl RawStream {
         let sessions = self.sessions.clone();
         let number = self.number;
         let mut missing: BTreeSet<u64> = sessions.iter().copied().collect();
-        let renew = Op::Renew(RenewSessions { sessions, number, ttl_ms: 0 });
+        let renew = Op::Renew(RenewSessions { sessions, number, ..Default::default() });
         self.send_ops(vec![SessionOp { op: Some(renew) }]).await?;
 
         while !missing.is_empty() {
