@@ -18,7 +18,7 @@ use crate::system::exit::EndStage;
 
 /// How much longer a connected client waits after its wait timeout. The cluster times out the wait
 /// too, and its response identifies the holder, which makes for a better error. This allows for a
-/// round trip and two of the 200 ms ticks at which the cluster checks timeouts.
+/// round trip and two of the 200 ms ticks at which a 0.1.9 cluster checks timeouts.
 const WAIT_GRACE: Duration = Duration::from_millis(500);
 
 /// The average delay before an election candidate (`lead`) retries when the cluster is out of

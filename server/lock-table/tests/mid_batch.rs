@@ -20,6 +20,7 @@ fn read_all(view: MidBatchView<'_>, commands: &[Command]) {
     black_box((view.now(), view.rules(), view.settings(), view.last_token(), view.needs_time()));
     black_box((
         view.more_due(),
+        view.next_timeout_ms(),
         view.counts(),
         view.memory_bytes(),
         view.no_room(),

@@ -25,6 +25,7 @@ pub mod before_serving;
 mod pipeline;
 mod queue;
 mod term;
+mod timeouts;
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};

@@ -19,6 +19,7 @@ use lock_table::{Batch, RenewalNumber};
 use tokio::time::{Instant, sleep_until};
 
 use super::pipeline::{BatchInFlight, Pipeline};
+use super::timeouts::Timeouts;
 use super::{ProposerShared, not_proposed};
 use crate::raft::{ProposeError, RaftHandle, ServingTerm, random_u64};
 use crate::responses::streams::{Origin, Streams};
@@ -53,6 +54,9 @@ pub(super) struct Term<'a> {
     pipeline: Pipeline,
     /// The time until which queued renewals wait to share a batch.
     linger: Option<Instant>,
+    timeouts: Timeouts,
+    /// When a batch is due because a wait times out.
+    timeout_at: Option<Instant>,
     /// Batches that openraft rejected because it had no quorum or was transferring leadership, with
     /// their stamps and callers. They return to the queue together once no batch is in flight.
     /// Until then no new batch is closed, so none can overtake them.
@@ -89,6 +93,8 @@ impl<'a> Term<'a> {
             stamp: random_u64(),
             pipeline: Pipeline::default(),
             linger: None,
+            timeouts: Timeouts::new(),
+            timeout_at: None,
             rejected: Vec::new(),
             was_last_rejected: false,
             committed_at: Instant::now(),
@@ -122,6 +128,7 @@ impl<'a> Term<'a> {
         loop {
             let mut tick_due = false;
             let may_propose = self.may_propose(false);
+            let batch_due = self.linger.into_iter().chain(self.timeout_at).min();
             tokio::select! {
                 biased;
                 Some(proposed) = in_flight.next() => {
@@ -138,7 +145,7 @@ impl<'a> Term<'a> {
                     parked_number += 1;
                     self.renew_parked(RenewalNumber::new(parked_number));
                 }
-                Some(()) = OptionFuture::from(self.linger.map(sleep_until)), if may_propose => {}
+                Some(()) = OptionFuture::from(batch_due.map(sleep_until)), if may_propose => {}
                 () = self.shared.wake.notified() => {}
             }
 
@@ -181,23 +188,35 @@ impl<'a> Term<'a> {
 
     /// Closes a batch if one is due, reads the clock, and registers the batch's callers.
     fn close_batch(&mut self, tick_due: bool, nothing_in_flight: bool) -> Option<Bytes> {
-        let (time_matters, more_due, rules) = self
-            .raft
-            .machine()
-            .read_unsynchronized(|table| (table.needs_time(), table.more_due(), table.rules()));
+        let (time_matters, more_due, next_timeout_ms, rules) =
+            self.raft.machine().read_unsynchronized(|table| {
+                (table.needs_time(), table.more_due(), table.next_timeout_ms(), table.rules())
+            });
 
-        // Clear the timer, and let the closure set it again. While proposing is paused for a
-        // leadership transfer, the closure does not run, so the timer stays off. An expired timer
+        // The table's clock lags behind the batches in flight, and they may end the wait anyway.
+        let now = Instant::now();
+        let timeout_at = match next_timeout_ms {
+            Some(remaining_ms) if nothing_in_flight => self.timeouts.due_at(remaining_ms),
+            _ => None,
+        };
+        let has_timed_out = timeout_at.is_some_and(|at| at <= now);
+
+        // Clear the timers, and let the closure set them again. While proposing is paused for a
+        // leadership transfer, the closure does not run, so the timers stay off. An expired timer
         // would otherwise wake this task in a busy loop.
         let linger = self.linger.take();
+        self.timeout_at = None;
         let taken = self.shared.take(|queue| {
-            let now = Instant::now();
             let is_due = queue.is_urgent()
                 || linger.is_some_and(|until| until <= now)
+                || has_timed_out
                 || (more_due && nothing_in_flight)
                 || (tick_due && time_matters);
-            if !is_due && !queue.is_empty() {
-                self.linger = linger.or(Some(now + RENEWAL_LINGER));
+            if !is_due {
+                self.timeout_at = timeout_at;
+                if !queue.is_empty() {
+                    self.linger = linger.or(Some(now + RENEWAL_LINGER));
+                }
             }
             is_due
         })?;
@@ -205,6 +224,7 @@ impl<'a> Term<'a> {
         let ticking = std::mem::replace(&mut self.ticking, time_matters);
         let stalls = self.clock.stalls();
         let dt_ms = self.clock.close_batch(ticking);
+        self.timeouts.on_batch(has_timed_out);
         self.shared.stalls.fetch_add(self.clock.stalls() - stalls, Ordering::Relaxed);
 
         self.stamp = self.stamp.wrapping_add(1);

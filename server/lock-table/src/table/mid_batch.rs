@@ -44,6 +44,7 @@ impl<'a> MidBatchView<'a> {
         last_token() -> Token;
         needs_time() -> bool;
         more_due() -> bool;
+        next_timeout_ms() -> Option<u64>;
         counts() -> TableCounts;
         memory_bytes() -> u64;
         no_room() -> Option<Rejection>;

@@ -253,6 +253,15 @@ impl LockTable {
         self.deadlines.first_due(self.header.now).is_some()
     }
 
+    /// The cluster time, in milliseconds, until the next wait times out. For scheduling only: to stay
+    /// cheap, this overlooks a wait if many holds end before it.
+    pub fn next_timeout_ms(&self) -> Option<u64> {
+        const SCANNED_MAX: usize = 64;
+        let mut first = self.deadlines.requests.iter().take(SCANNED_MAX);
+        let (deadline, _) = first.find(|(_, request)| self.request(*request).is_queued())?;
+        Some(deadline.since(self.header.now))
+    }
+
     /// The leader's Unix time in the last applied batch, in milliseconds. 0 if there is no such
     /// batch, or its leader recorded no time.
     pub fn wall_ms(&self) -> u64 {

@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
+use raftlock_harness::raw::lock;
+use raftlock_proto::v1::LockRequest;
 use raftlock_sim::world::scenario::{Cluster, Server, assert_elapsed, now, scenario};
 use tokio::time::sleep;
 
@@ -44,5 +47,58 @@ fn background_renewals_share_commits_after_an_extend() {
         sleep(Duration::from_secs(1)).await;
         let committed = batches(cluster, leader) - before;
         assert!(committed <= 26, "{committed} commits");
+    });
+}
+
+#[test]
+fn a_short_wait_times_out_on_time() {
+    scenario(async |cluster| {
+        let [leader] = cluster.bootstrap().await;
+        let mut raw = cluster.raw_client(leader);
+        let client = cluster.client_of("carol", &[leader]);
+        let _held = client.lock("other").await.expect("granted");
+        assert!(raw.lock(lock("k", "ann")).await.expect("granted").into_inner().success);
+
+        for wait_ms in [1_u32, 20, 100, 250] {
+            let expected = u128::from(wait_ms)..=u128::from(wait_ms) + 15;
+            let began = now();
+            let request = LockRequest { wait_ms: wait_ms.into(), ..lock("k", "bob") };
+            assert!(!raw.lock(request).await.expect("a response").into_inner().success);
+            assert_elapsed(began, expected.clone());
+
+            let began = now();
+            let wait = Duration::from_millis(wait_ms.into());
+            client.lock("k").wait(wait).await.expect_err("the wait times out");
+            assert_elapsed(began, expected);
+        }
+    });
+}
+
+#[test]
+fn waiters_with_distinct_timeouts_cause_at_most_100_extra_commits_per_second() {
+    scenario(async |cluster| {
+        let [leader] = cluster.bootstrap().await;
+        let raw = cluster.raw_client(leader);
+        assert!(raw.clone().lock(lock("k", "ann")).await.expect("granted").into_inner().success);
+
+        let wait = async |number: i64| {
+            let (began, wait_ms) = (now(), 1_000 + 2 * number);
+            let request = LockRequest { wait_ms, ..lock("k", &format!("waiter-{number}")) };
+            assert!(!raw.clone().lock(request).await.expect("a response").into_inner().success);
+            assert_elapsed(began, wait_ms as u128..);
+        };
+        let count = async {
+            sleep(Duration::from_millis(500)).await;
+            let idle = batches(cluster, leader);
+            sleep(Duration::from_millis(400)).await;
+            assert_eq!(batches(cluster, leader) - idle, 2, "only ticks until a wait ends");
+
+            sleep(Duration::from_millis(100)).await;
+            let before = batches(cluster, leader);
+            sleep(Duration::from_secs(1)).await;
+            batches(cluster, leader) - before
+        };
+        let (_, committed) = tokio::join!(join_all((0..500).map(wait)), count);
+        assert!(committed <= 105, "{committed} commits, where an idle leader has 5");
     });
 }
