@@ -13,6 +13,7 @@ use prost::Message;
 use raftlock_proto::limits::NAME_BYTES_MAX;
 use raftlock_proto::v1::watch_request::What;
 use raftlock_proto::v1::{GetLockResponse, WatchRequest, WatchResponse};
+use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
 use crate::api::edge::{Edge, NoRouteReason};
@@ -33,12 +34,17 @@ const HOLDERS_MAX: usize = 16;
 /// frozen server.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
+/// The minimum interval between two messages of a watch, so that rapid changes share a message.
+const MESSAGE_PAUSE: Duration = Duration::from_millis(1);
+
 /// One client's watch. Unregisters itself on drop.
 struct LockWatch {
     machine: Machine,
     locks: WatchedLocks,
     watcher: Watcher,
     listing: Listing,
+    /// The earliest time for the next message.
+    not_before: Instant,
     /// Resolves when the watch is no longer authorized, or this server can no longer serve it.
     ended: BoxFuture<'static, Status>,
     _slot: Option<QuotaSlot>,
@@ -74,7 +80,8 @@ pub async fn watch(
 
     let ended = ended(edge.clone(), edge.register_watch(), requester, request).boxed();
     let listing = Listing::After(None);
-    let watch = LockWatch { machine, locks, watcher, listing, ended, _slot: slot };
+    let not_before = Instant::now();
+    let watch = LockWatch { machine, locks, watcher, listing, not_before, ended, _slot: slot };
     Ok(stream::unfold(Some(watch), |watch| async {
         let mut watch = watch?;
         let next = watch.next().await;
@@ -120,7 +127,7 @@ async fn ended(
 
 impl LockWatch {
     async fn next(&mut self) -> Result<WatchResponse, Status> {
-        let Self { machine, locks, watcher, listing, ended, .. } = self;
+        let Self { machine, locks, watcher, listing, not_before, ended, .. } = self;
         let states = async {
             if let Listing::Complete = listing {
                 // If nothing changes in that time, the message is empty, which tells the client
@@ -136,7 +143,12 @@ impl LockWatch {
                     machine.read_unsynchronized(|table| next_page_len(table, locks, after))
                 }
             };
-            tokio::time::sleep_until(machine.turn_to_watch(listed.max(changed.len()))).await;
+            let turn = machine.turn_to_watch(locks, listed.max(changed.len())).max(*not_before);
+            // Even a timer that is due would wait for the next millisecond.
+            if turn > Instant::now() {
+                sleep_until(turn).await;
+            }
+            *not_before = turn + MESSAGE_PAUSE;
 
             let response = match listing {
                 // Continue the listing, unless enough changes are waiting to fill a message. Those

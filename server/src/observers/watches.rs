@@ -28,8 +28,8 @@ const ALL_NAMES_MAX: usize = 1 << 20;
 const NAMES_FREE: usize = 64;
 
 /// Watchers take turns reading the lock table, and a turn lasts this long per lock. Reading a lock
-/// takes only one or two microseconds, so all watchers together hold the table's mutex for at most
-/// a fifth of the time.
+/// takes only one or two microseconds, so the watchers of prefixes together hold the table's mutex
+/// for at most a fifth of the time, and so do the watchers of single locks.
 const READ_TIME: Duration = Duration::from_micros(10);
 
 /// The locks that a watch covers.
@@ -46,8 +46,10 @@ pub struct Watches {
     index: Mutex<WatchIndex>,
     /// The total number of names in all change lists.
     listed: Arc<AtomicUsize>,
-    /// When the next watcher may read the table.
-    next_read: Mutex<Option<Instant>>,
+    /// When the next watcher of a prefix may read the table.
+    next_prefix_read: Mutex<Option<Instant>>,
+    /// The same for watchers of a single lock, which must not wait for long listings.
+    next_name_read: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug, Default)]
@@ -263,9 +265,12 @@ impl Watches {
     /// Reserves a time slot for reading this number of locks, and returns its start. The slot
     /// expires whether or not the watcher uses it, so a client that stops reading cannot block
     /// other watchers.
-    pub fn reserve(&self, locks: usize) -> Instant {
+    pub fn reserve(&self, watched: &WatchedLocks, locks: usize) -> Instant {
         let now = Instant::now();
-        let mut next = lock(&self.next_read);
+        let mut next = match watched {
+            WatchedLocks::Name(_) => lock(&self.next_name_read),
+            WatchedLocks::Prefix(_) => lock(&self.next_prefix_read),
+        };
         let turn = next.map_or(now, |next| next.max(now));
         *next = Some(turn + READ_TIME * u32::try_from(locks).unwrap_or(u32::MAX));
         turn
@@ -336,10 +341,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_unused_read_slot_delays_other_watchers_only_briefly() {
         let (watches, began) = (Watches::default(), Instant::now());
-        assert_eq!(watches.reserve(100), began);
-        assert_eq!(watches.reserve(1), began + 100 * READ_TIME);
-        assert_eq!(watches.reserve(1), began + 101 * READ_TIME);
+        let all = WatchedLocks::Prefix(String::new());
+        assert_eq!(watches.reserve(&all, 100), began);
+        assert_eq!(watches.reserve(&all, 1), began + 100 * READ_TIME);
+        assert_eq!(watches.reserve(&all, 1), began + 101 * READ_TIME);
         tokio::time::advance(Duration::from_secs(1)).await;
-        assert_eq!(watches.reserve(1), Instant::now());
+        assert_eq!(watches.reserve(&all, 1), Instant::now());
     }
 }

@@ -229,8 +229,8 @@ impl Machine {
 
     /// Rate-limits watchers: returns the time at which one may read the state of this many locks,
     /// see [`Watches::reserve`].
-    pub fn turn_to_watch(&self, locks: usize) -> Instant {
-        self.0.watches.reserve(locks)
+    pub fn turn_to_watch(&self, watched: &WatchedLocks, locks: usize) -> Instant {
+        self.0.watches.reserve(watched, locks)
     }
 
     /// Records the commit index that a leader reported.

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use raftlock_harness::raw::lock;
-use raftlock_proto::v1::LockRequest;
+use raftlock_proto::v1::watch_request::What;
+use raftlock_proto::v1::{LockRequest, WatchRequest};
 use raftlock_sim::world::scenario::{Cluster, Server, assert_elapsed, now, scenario};
 use tokio::time::sleep;
 
@@ -100,5 +101,30 @@ fn waiters_with_distinct_timeouts_cause_at_most_100_extra_commits_per_second() {
         };
         let (_, committed) = tokio::join!(join_all((0..500).map(wait)), count);
         assert!(committed <= 105, "{committed} commits, where an idle leader has 5");
+    });
+}
+
+#[test]
+fn new_prefix_watches_do_not_delay_a_watch_of_one_lock() {
+    scenario(async |cluster| {
+        let [leader] = cluster.bootstrap().await;
+        let raw = cluster.raw_client(leader);
+        let acquire = async |name: String| {
+            assert!(raw.clone().lock(lock(&name, "ann")).await.expect("granted").get_ref().success);
+        };
+        join_all((0..256).map(|number| acquire(format!("many/{number}")))).await;
+        let watch = async |what: What| {
+            let request = WatchRequest { what: Some(what) };
+            cluster.raw_client(leader).watch(request).await.expect("a watch").into_inner()
+        };
+        let mut one = watch(What::ResourceId("k".to_owned())).await;
+        one.message().await.expect("the first state");
+
+        let _listing = join_all((0..50).map(|_| watch(What::Prefix("many/".to_owned())))).await;
+        let began = now();
+        acquire("k".to_owned()).await;
+        let written = now() - began;
+        one.message().await.expect("the change");
+        assert_elapsed(began, ..=2 * written.as_millis());
     });
 }
