@@ -131,7 +131,7 @@ pub struct Mark {
     #[prost(fixed64, tag = "2")]
     pub fingerprint: u64,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AppendReply {
     #[prost(message, optional, tag = "1")]
     pub envelope: ::core::option::Option<Envelope>,
@@ -156,6 +156,10 @@ pub struct AppendReply {
     /// The follower is shutting down or leaving the cluster, so the leader should prefer another successor. It also sets `cannot_lead`.
     #[prost(bool, tag = "16")]
     pub stopping: bool,
+    /// With `conflict`: a few log IDs that describe the follower's log, in order, and ending with its last entry. They save the leader a
+    /// binary search. An empty list says nothing about the log.
+    #[prost(message, repeated, tag = "17")]
+    pub conflict_hint: ::prost::alloc::vec::Vec<LogId>,
     #[prost(oneof = "append_reply::Result", tags = "2, 3, 4")]
     pub result: ::core::option::Option<append_reply::Result>,
 }

@@ -197,9 +197,9 @@ impl MemberContext {
     fn append_reply(
         &self,
         envelope: Option<Envelope>,
-        result: peer::append_reply::Result,
+        peer::AppendReply { result, conflict_hint, .. }: peer::AppendReply,
     ) -> peer::AppendReply {
-        peer::AppendReply { envelope, result: Some(result), ..self.raft.ranks().report() }
+        peer::AppendReply { envelope, result, conflict_hint, ..self.raft.ranks().report() }
     }
 }
 

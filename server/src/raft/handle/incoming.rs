@@ -56,7 +56,7 @@ impl RaftHandle {
     pub async fn handle_append(
         &self,
         request: peer::AppendRequest,
-    ) -> Result<append_reply::Result, MessageRejected> {
+    ) -> Result<peer::AppendReply, MessageRejected> {
         let result = self.handle_appends(stream::iter([Ok(request)])).next().await;
         result.unwrap_or_else(|| Err(stopped("no response to an append")))
     }
@@ -67,7 +67,7 @@ impl RaftHandle {
     pub fn handle_appends<E: From<MessageRejected> + Clone + Send + Sync + 'static>(
         &self,
         requests: impl Stream<Item = Result<peer::AppendRequest, E>> + Send + 'static,
-    ) -> BoxStream<'static, Result<append_reply::Result, E>> {
+    ) -> BoxStream<'static, Result<peer::AppendReply, E>> {
         let rejected: Arc<OnceLock<E>> = Arc::default();
         let this = self.clone();
         let first_rejected = rejected.clone();
@@ -300,16 +300,20 @@ impl Reception {
     }
 }
 
-fn append_to_wire(result: AppendResult<Types>) -> append_reply::Result {
-    match result {
+/// Sets only the fields of the reply that describe the result.
+fn append_to_wire(result: AppendResult<Types>) -> peer::AppendReply {
+    let mut conflict_hint = Vec::new();
+    let result = match result {
         Ok(matched) => {
             append_reply::Result::Matched(peer::Matched { id: matched.map(codec::log_id) })
         }
-        Err(AppendError::Conflict { log_id: at, .. }) => {
+        Err(AppendError::Conflict { log_id: at, hint }) => {
+            conflict_hint.extend(hint.into_iter().flat_map(|hint| hint.log_ids).map(codec::log_id));
             append_reply::Result::Conflict(codec::log_id(at))
         }
         Err(AppendError::HigherVote(vote)) => append_reply::Result::HigherVote(codec::vote(vote)),
-    }
+    };
+    peer::AppendReply { result: Some(result), conflict_hint, ..Default::default() }
 }
 
 #[cfg(test)]

@@ -17,8 +17,8 @@ use openraft::network::{
     Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption,
 };
 use openraft::raft::{
-    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, ConflictHint, SnapshotResponse,
+    TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{LogIdOptionExt, OptionalSend, RPCTypes, RaftNetworkFactory};
 use raftlock_proto::peer::{self, append_reply, transfer_reply};
@@ -202,7 +202,7 @@ impl PeerNetwork {
         self.check(reply.envelope.as_ref()).await?;
         self.factory.ranks.note_peer(self.target, &reply);
 
-        let result = append_result(reply.result, ours.leader_id.term).map_err(rejected)?;
+        let result = append_result(&reply, ours.leader_id.term).map_err(rejected)?;
         match &result {
             Ok(Some(matched)) => self.factory.acknowledged.note(self.target, ours, matched.index),
             Err(AppendError::Conflict { log_id: at, .. }) if Some(at.index) <= floor => {
@@ -602,19 +602,32 @@ fn append_request(
 // adopt it, and no server could ever lower it again.
 
 fn append_result(
-    result: Option<append_reply::Result>,
+    reply: &peer::AppendReply,
     our_term: u64,
 ) -> Result<AppendResult<Types>, Malformed> {
-    Ok(match result.ok_or(Malformed::Missing("result"))? {
+    Ok(match reply.result.ok_or(Malformed::Missing("result"))? {
         append_reply::Result::Matched(matched) => Ok(checked_log_id(matched.id, our_term)?),
         append_reply::Result::Conflict(at) => {
             let at = checked_log_id(Some(at), our_term)?.ok_or(Malformed::Missing("conflict"))?;
-            Err(AppendError::Conflict { log_id: at, hint: None })
+            Err(AppendError::Conflict { log_id: at, hint: conflict_hint(reply, our_term)? })
         }
         append_reply::Result::HigherVote(vote) => {
             Err(AppendError::HigherVote(checked_vote(Some(vote), our_term)?))
         }
     })
+}
+
+/// openraft takes an empty hint to mean an empty log, and would send every entry. But a 0.1.9
+/// follower never sends a hint.
+fn conflict_hint(
+    reply: &peer::AppendReply,
+    our_term: u64,
+) -> Result<Option<ConflictHint<Types>>, Malformed> {
+    let mut log_ids = Vec::new();
+    for id in &reply.conflict_hint {
+        log_ids.extend(checked_log_id(Some(*id), our_term)?);
+    }
+    Ok((!log_ids.is_empty()).then(|| ConflictHint::new(log_ids)))
 }
 
 fn vote_response(reply: peer::VoteReply, our_term: u64) -> Result<VoteResponse<Types>, Malformed> {
@@ -734,10 +747,23 @@ mod tests {
     }
 
     #[test]
+    fn a_conflict_hint_is_checked_and_an_empty_one_is_ignored() {
+        let hint = |terms: &[u64]| {
+            let ids = terms.iter().map(|&term| peer::LogId { term, node: 2, index: 3 }).collect();
+            conflict_hint(&peer::AppendReply { conflict_hint: ids, ..Default::default() }, 7)
+        };
+        assert!(matches!(hint(&[]), Ok(None)));
+        assert!(matches!(hint(&[6]), Ok(Some(hint)) if hint.log_ids.len() == 1));
+        assert!(matches!(hint(&[6, ABSURD]), Err(Malformed::AbsurdTerm { .. })));
+    }
+
+    #[test]
     fn every_kind_of_reply_with_an_implausible_term_is_rejected() {
         let vote = |term| peer::Vote { term, node: 2, committed: false };
         let log = |term| peer::LogId { term, node: 2, index: 3 };
-        let appended = |result| append_result(Some(result), 7);
+        let appended = |result| {
+            append_result(&peer::AppendReply { result: Some(result), ..Default::default() }, 7)
+        };
         use peer::append_reply::Result::{Conflict, HigherVote, Matched};
         let matched = |term| Matched(peer::Matched { id: Some(log(term)) });
         for absurd in [HigherVote(vote(ABSURD)), Conflict(log(ABSURD)), matched(ABSURD)] {

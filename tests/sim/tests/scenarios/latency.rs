@@ -128,3 +128,26 @@ fn new_prefix_watches_do_not_delay_a_watch_of_one_lock() {
         assert_elapsed(began, ..=2 * written.as_millis());
     });
 }
+
+#[test]
+fn a_new_leader_finds_the_end_of_a_lagging_followers_log_at_once() {
+    const ROUND_TRIP_MS: u64 = 100;
+    scenario(async |cluster| {
+        let [leader, current, lagging] = cluster.bootstrap().await;
+        let mut raw = cluster.raw_client(leader);
+        for number in 0..600 {
+            raw.lock(lock(&format!("k{number}"), "ann")).await.expect("granted");
+        }
+
+        cluster.set_round_trip(Duration::from_millis(ROUND_TRIP_MS)).await;
+        cluster.cut(leader, lagging);
+        raw.lock(lock("last", "ann")).await.expect("granted");
+        cluster.kill(leader).await;
+
+        let is_elected = || cluster.status(current).node.is_some_and(|node| node.is_leader());
+        cluster.until("the server with the longer log is elected", is_elected).await;
+        let elected = now();
+        cluster.until("it commits", || cluster.status(current).ready).await;
+        assert_elapsed(elected, ..=u128::from(3 * ROUND_TRIP_MS + ROUND_TRIP_MS / 2));
+    });
+}
