@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use raftlock_proto::reason;
-use raftlock_proto::v1::{ListLocksRequest, RevokeRequest};
+use raftlock_proto::v1::{ListLocksRequest, LockSummary, RevokeRequest};
 use serde_json::json;
 use tonic::Status;
 use tonic_types::StatusExt;
@@ -20,7 +20,7 @@ use crate::output::failure::Failure;
 use crate::output::print;
 use crate::rpc::calls::NoResponse;
 
-/// How many `Revoke` calls run concurrently.
+/// How many calls run concurrently.
 const CONCURRENCY: usize = 64;
 
 /// The pause before retrying calls that hit the cluster's limit on pending revocations. A
@@ -115,22 +115,10 @@ async fn find(selector: &RevokeSelector, target: &Target) -> Result<Vec<HoldToRe
         let page = list::page(&next, target).await?;
         let selected =
             page.locks.into_iter().filter(|lock| lock.holder_count > 0 && (*done || !lock.done));
-        for lock in selected {
-            if lock.holder_count == 1 {
-                holds.push(HoldToRevoke {
-                    name: lock.resource_id,
-                    token: lock.fencing_token,
-                    owner: lock.owner,
-                });
-                continue;
-            }
-
-            let all = get::holders(&lock.resource_id, target).await?.into_iter();
-            holds.extend(all.map(|one| HoldToRevoke {
-                name: lock.resource_id.clone(),
-                token: one.fencing_token,
-                owner: one.owner,
-            }));
+        let mut found =
+            stream::iter(selected).map(|lock| holds_of(lock, target)).buffered(CONCURRENCY);
+        while let Some(of_one_lock) = found.next().await {
+            holds.extend(of_one_lock?);
         }
 
         next.page_token = page.next_page_token;
@@ -142,6 +130,16 @@ async fn find(selector: &RevokeSelector, target: &Target) -> Result<Vec<HoldToRe
     holds
         .retain(|hold| if *exact { hold.owner == *holder } else { hold.owner.starts_with(holder) });
     Ok(holds)
+}
+
+/// A listing has only a lock's first holder, so a lock with several takes another read.
+async fn holds_of(lock: LockSummary, target: &Target) -> Result<Vec<HoldToRevoke>, Failure> {
+    let hold = |token, owner| HoldToRevoke { name: lock.resource_id.clone(), token, owner };
+    if lock.holder_count == 1 {
+        return Ok(vec![hold(lock.fencing_token, lock.owner.clone())]);
+    }
+    let holders = get::holders(&lock.resource_id, target).await?;
+    Ok(holders.into_iter().map(|holder| hold(holder.fencing_token, holder.owner)).collect())
 }
 
 #[derive(Default)]
