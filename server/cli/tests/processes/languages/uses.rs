@@ -52,6 +52,25 @@ async fn a_canceled_waiter_leaves_the_queue() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
+async fn several_free_locks_share_commits_and_the_highest_fencing_token() {
+    let (cluster, mut driver, sdk) = start(1).await;
+    let commits = async || {
+        cluster.status(0).await.and_then(|status| status.counters).expect("it leads").batches
+    };
+    let names = Vec::from_iter((0..64).map(|number| format!("k{number}")));
+
+    let before = commits().await;
+    let token = driver.number("1", &format!("lock {}", names.join(",")), "held").await;
+    let committed = commits().await - before;
+    assert!(committed < 64, "{committed} commits");
+
+    for name in &names {
+        assert!(sdk.get(name).await.expect("it serves").holders[0].token.get() <= token);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/conformance/run"]
 async fn a_waiter_for_several_locks_holds_none_of_them() {
     let (cluster, mut driver, sdk) = start(1).await;
     let b = sdk.lock("b").await.expect("free");

@@ -42,6 +42,13 @@ final class Acquisition {
     private static final Comparator<String> ORDER =
             Comparator.comparing(name -> name.getBytes(UTF_8), Arrays::compareUnsigned);
 
+    /** A Lock call that has been sent. */
+    private record Attempt(LockCall call, CompletableFuture<Call.Answer> response) {}
+
+    private interface PendingAnswer {
+        Call.Answer await() throws InterruptedException;
+    }
+
     private final RaftLock client;
     private final List<String> names;
     private final Options options;
@@ -188,22 +195,33 @@ final class Acquisition {
             return orderedRound(deadline);
         }
         var first = obstacle;
-        if (!take(first, waitEnd, deadline)) {
-            return false;
+        if (names.size() == 1) {
+            return take(first, waitEnd, deadline) && !leases.get(0).hasExpired();
         }
-        for (var name : names) {
-            if (!name.equals(first) && !take(name, 0, deadline)) {
-                return false;
+        return request(first, waitEnd, deadline).isPresent()
+                && tryAllBut(first, deadline)
+                && beginAll(deadline);
+    }
+
+    /** Tries the locks concurrently, so that they share commits. */
+    private boolean tryAllBut(String held, LongSupplier deadline) throws InterruptedException {
+        var attempts = new ArrayList<Attempt>();
+        try {
+            for (var name : names) {
+                if (!name.equals(held)) {
+                    attempts.add(start(addLease(name), 0, deadline));
+                }
             }
-        }
-        // The last fencing token covers all locks, but only if the others were still held when it
-        // was granted. A renewal proves that.
-        for (var earlier : leases.subList(0, leases.size() - 1)) {
-            if (confirm(earlier, renew(earlier, deadline)).isEmpty()) {
-                return false;
+            // Continue after a busy lock, because a done mark on another one outranks it.
+            boolean hasAll = true;
+            for (var attempt : attempts) {
+                var lease = attempt.call().lease;
+                hasAll &= settle(lease, 0, deadline, () -> await(attempt, false)).isPresent();
             }
+            return hasAll;
+        } finally {
+            attempts.forEach(attempt -> attempt.response().cancel(false));
         }
-        return leases.stream().noneMatch(Lease::hasExpired);
     }
 
     private boolean orderedRound(LongSupplier deadline) throws InterruptedException {
@@ -226,6 +244,15 @@ final class Acquisition {
             until = Math.min(waitEnd, Background.now() + Math.min(timeout, limit));
             deadlockTimeout = 2 * longest;
         }
+        return beginAll(deadline);
+    }
+
+    /**
+     * Renews and begins every lease. The highest fencing token covers all locks, but only if the
+     * others were still held when it was granted. The renewals prove that.
+     */
+    private boolean beginAll(LongSupplier deadline) throws InterruptedException {
+        leases.sort((one, other) -> Long.compareUnsigned(one.token, other.token));
         var renewals = leases.stream().map(lease -> renew(lease, deadline)).toList();
         for (int at = 0; at < leases.size(); at++) {
             if (!begin(leases.get(at), renewals.get(at))) {
@@ -264,12 +291,25 @@ final class Acquisition {
      */
     private Optional<Call.Answer> request(String name, long until, LongSupplier deadline)
             throws InterruptedException {
+        var lease = addLease(name);
+        return settle(lease, until, deadline, () -> ask(lease, until, deadline));
+    }
+
+    private Lease addLease(String name) {
         client.checkOpen();
         var lease = new Lease(client, name, terms);
         leases.add(lease);
+        return lease;
+    }
+
+    /** Waits for the response to a lease's request, and returns it if the lock was granted. */
+    private Optional<Call.Answer> settle(
+            Lease lease, long until, LongSupplier deadline, PendingAnswer pending)
+            throws InterruptedException {
+        var name = lease.name;
         Call.Answer answer;
         try {
-            answer = ask(lease, until, deadline);
+            answer = pending.await();
         } catch (RaftLockException error) {
             // The client has switched to a cluster on which it had already released this request
             // ID.
@@ -294,8 +334,10 @@ final class Acquisition {
             if (json.is("done")) {
                 throw new RaftLockException(Kind.DONE, name + ": " + json.text("message"), null);
             }
-            obstacle = name;
-            refusal = json;
+            if (refusal == null) {
+                obstacle = name;
+                refusal = json;
+            }
             return Optional.empty();
         }
         client.cluster.search.countGrant(client.cluster, name);
@@ -316,14 +358,24 @@ final class Acquisition {
                 return tried;
             }
         }
+        return await(start(lease, until, deadline), triesFirst);
+    }
+
+    private Attempt start(Lease lease, long until, LongSupplier deadline) {
         var call = new LockCall(client.cluster, lease, options.fields, scheduled, until);
+        return new Attempt(call, call.start(deadline));
+    }
+
+    private Call.Answer await(Attempt attempt, boolean hasTriedBefore) throws InterruptedException {
         try {
-            return client.await(call.start(deadline));
+            return client.await(attempt.response());
         } catch (RaftLockException error) {
             // There is nothing to release, and an Unlock after each attempt of `lead` would add to
             // a full lock table or disk.
-            if (Candidate.isOutOfCapacity(error) && !triesFirst && !call.wasRepeated()) {
-                leases.remove(lease);
+            if (Candidate.isOutOfCapacity(error)
+                    && !hasTriedBefore
+                    && !attempt.call().wasRepeated()) {
+                leases.remove(attempt.call().lease);
             }
             throw error;
         }
