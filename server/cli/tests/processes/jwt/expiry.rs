@@ -97,7 +97,8 @@ async fn verifications_of_a_reconnect() -> u64 {
         (verifications(&cluster).await > before).then_some(())
     })
     .await;
-    assert!(sdk.holds("job", held.token()).await.expect("it serves"));
+    // Not a read, which would open its own connection, perhaps to the other server.
+    held.extend(Duration::from_secs(60)).await.expect("it is still held");
     verifications(&cluster).await - before
 }
 
