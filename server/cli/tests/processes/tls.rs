@@ -469,8 +469,9 @@ async fn a_certificate_that_expires_while_in_use_prevents_a_restart() {
     })
     .await;
     cluster.until_logged("tls.crt has expired").await;
-    let metrics = cluster.get(0, "/metrics").await.1;
-    assert!(metrics.contains("raftlock_reload_failed{file=\"tls\"} 0"), "no file has changed");
+    let series = "raftlock_reload_failed{file=\"tls\"}";
+    let failed = raftlock_harness::http::metric(&cluster.http(0), series).await;
+    assert_eq!(failed, 0, "no file has changed");
 }
 
 #[tokio::test]
