@@ -46,19 +46,19 @@ pub enum Grant {
     Foreign { caller: String },
     /// The owner has no such grant.
     Missing,
+    /// The principal may not read the lock. The call is still made, so that the error and the audit
+    /// log name the operation that the user asked for.
+    Unreadable { why: String },
 }
 
 impl Grant {
     /// Finds the grant among the lock's holders. `token` is the value of `--token`, which is no
     /// proof of ownership: a failed `lock --json` prints the holder's fencing token.
     pub async fn find(name: &str, token: Option<u64>, target: &Target) -> Result<Grant, Failure> {
-        let mut grants = owners_grants(name, target).await.map_err(|failure| match failure {
-            Failure::NotAllowed(why) => Failure::NotAllowed(format!(
-                "{why}; if you hold the lock, add `--id {}`",
-                target.id
-            )),
-            other => other,
-        })?;
+        let mut grants = match owners_grants(name, target).await {
+            Err(Failure::NotAllowed(why)) => return Ok(Grant::Unreadable { why }),
+            grants => grants?,
+        };
         grants.retain(|grant| token.is_none_or(|token| token == grant.fencing_token));
 
         let me = current();
@@ -97,18 +97,32 @@ impl Grant {
     pub fn token(&self) -> u64 {
         match self {
             Grant::Own(grant) => grant.fencing_token,
-            Grant::Foreign { .. } | Grant::Missing => NO_GRANT,
+            Grant::Foreign { .. } | Grant::Missing | Grant::Unreadable { .. } => NO_GRANT,
         }
     }
 
-    /// The error for a grant that another caller has.
+    /// Explains why a call has found the lock not held, if the server cannot know the reason.
     pub fn denial(&self, name: &str, id: &str) -> Option<Failure> {
-        let Grant::Foreign { caller } = self else { return None };
-        Some(Failure::NotAcquired(format!(
-            "Lock not held by you: {name} was acquired by {id} at {caller} (host and session), and you are at {}; \
-             if that was you, add `--id {id}` this once",
-            current()
-        )))
+        match self {
+            Grant::Foreign { caller } => Some(Failure::NotAcquired(format!(
+                "Lock not held by you: {name} was acquired by {id} at {caller} (host and session), and you are at {}; \
+                 if that was you, add `--id {id}` this once",
+                current()
+            ))),
+            Grant::Unreadable { why } => Some(self.with_hint(Failure::NotAllowed(why.clone()), id)),
+            Grant::Own(_) | Grant::Missing => None,
+        }
+    }
+
+    /// A principal that has lost its permission can still release and renew its locks, but not find
+    /// them. Adds that remedy to a call's failure.
+    pub fn with_hint(&self, failure: Failure, id: &str) -> Failure {
+        match (self, failure) {
+            (Grant::Unreadable { .. }, Failure::NotAllowed(why)) => {
+                Failure::NotAllowed(format!("{why}; if you hold the lock, add `--id {id}`"))
+            }
+            (_, failure) => failure,
+        }
     }
 
     /// Removes the caller from a grant's metadata, which its done mark would keep. A failure is

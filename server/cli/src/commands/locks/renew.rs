@@ -63,10 +63,14 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         ..RenewRequest::default()
     };
 
-    let response = match args.extend_only || ttl.is_none() {
-        true => renew(target, RenewRequest { at_least_ms: ttl_ms, ..hold }).await?,
-        false => set_ttl(hold, ttl_ms, async |request| renew(target, request).await).await?,
+    let result = match args.extend_only || ttl.is_none() {
+        true => renew(target, RenewRequest { at_least_ms: ttl_ms, ..hold }).await,
+        false => set_ttl(hold, ttl_ms, async |request| renew(target, request).await).await,
     };
+    let response = result.map_err(|failure| match &grant {
+        Some(grant) => grant.with_hint(failure, &target.id),
+        None => failure,
+    })?;
 
     let name = &resource;
     let message = &response.message;

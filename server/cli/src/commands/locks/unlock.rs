@@ -89,7 +89,10 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         None => calls::once(target, release).await,
     };
     let unknown = format!("{} may have been released; check with `raftlock get`", args.resource);
-    let mut response = result.map_err(|reason| reason.into_failure(&unknown))?;
+    let mut response = result.map_err(|reason| match &grant {
+        Some(grant) => grant.with_hint(reason.into_failure(&unknown), &target.id),
+        None => reason.into_failure(&unknown),
+    })?;
 
     let may_have_held = matches!(grant, None | Some(Grant::Own(_)));
     if is_retry.get() && may_have_held && !response.success && args.keep.is_zero() {

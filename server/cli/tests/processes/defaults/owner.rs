@@ -83,5 +83,7 @@ fn a_holder_that_has_lost_its_permission_is_told_how_to_release_the_lock() {
     allow("other").unwrap();
     server.start_with(|serve| _ = serve.arg("--auth").arg(&acl));
     server.run(["unlock", "job"]).exits(77).complains(&["add `--id cli-client`"]);
+    server.run(["renew", "job"]).exits(77).complains(&["add `--id cli-client`"]);
     server.run(["unlock", "job", "--id=cli-client"]).exits(0);
+    server.run(["unlock", "job"]).exits(77).complains(&["permission to unlock"]);
 }
