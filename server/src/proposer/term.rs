@@ -190,15 +190,13 @@ impl<'a> Term<'a> {
     fn close_batch(&mut self, tick_due: bool, nothing_in_flight: bool) -> Option<Bytes> {
         let (time_matters, more_due, next_timeout_ms, rules) =
             self.raft.machine().read_unsynchronized(|table| {
-                (table.needs_time(), table.more_due(), table.next_timeout_ms(), table.rules())
+                // The table's clock lags behind the batches in flight, and they may end the wait.
+                let timeout_ms = if nothing_in_flight { table.next_timeout_ms() } else { None };
+                (table.needs_time(), table.more_due(), timeout_ms, table.rules())
             });
 
-        // The table's clock lags behind the batches in flight, and they may end the wait anyway.
         let now = Instant::now();
-        let timeout_at = match next_timeout_ms {
-            Some(remaining_ms) if nothing_in_flight => self.timeouts.due_at(remaining_ms),
-            _ => None,
-        };
+        let timeout_at = next_timeout_ms.and_then(|ms| self.timeouts.due_at(ms));
         let has_timed_out = timeout_at.is_some_and(|at| at <= now);
 
         // Clear the timers, and let the closure set them again. While proposing is paused for a
