@@ -54,7 +54,7 @@ impl Admitted<'_> {
     }
 
     /// Returns all permits but one, once the keys have been read. The reads run concurrently, but
-    /// the changes that follow need only one call at a time.
+    /// an acquire makes only one call at a time.
     pub fn finish_reading(&mut self) {
         if let Some(permit) = self.0.as_mut().filter(|permit| permit.num_permits() > 1) {
             drop(permit.split(permit.num_permits() - 1));

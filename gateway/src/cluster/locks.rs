@@ -13,6 +13,7 @@
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use raftlock_proto::REDIS_REQUEST_ID;
 use raftlock_proto::v1::{
     GetLockRequest, GetLockResponse, LockRequest, LockResponse, RenewRequest, UnlockRequest,
@@ -172,9 +173,30 @@ impl Caller {
     /// Renews each lease that is running low, until none is. If a hold is gone, returns the name of
     /// its lock.
     pub async fn confirm(&self, leases: &mut [Lease]) -> Result<Option<String>, Rejection> {
-        while let Some(lease) = leases.iter_mut().find(|lease| lease.is_due()) {
-            lease.is_reconfirmed = lease.confirmed.is_some();
-            if self.renew(lease, None).await? == Updated::Gone {
+        // One renewal can be so slow that the other leases run low again.
+        while leases.iter().any(Lease::is_due) {
+            let renewals = leases.iter_mut().filter(|lease| lease.is_due()).map(|lease| {
+                lease.is_reconfirmed = lease.confirmed.is_some();
+                (lease, None)
+            });
+            if let Some(gone) = self.renew_all(renewals.collect()).await? {
+                return Ok(Some(gone));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Like [`renew`](Self::renew), but concurrently, so that the renewals share commits. If a hold
+    /// is gone, returns the name of its lock.
+    pub async fn renew_all(
+        &self,
+        mut renewals: Vec<(&mut Lease, Option<IssuedVersion>)>,
+    ) -> Result<Option<String>, Rejection> {
+        let calls = renewals.iter_mut().map(|(lease, version)| self.renew(lease, *version));
+        let results = join_all(calls).await;
+
+        for ((lease, _), result) in renewals.into_iter().zip(results) {
+            if result? == Updated::Gone {
                 return Ok(Some(lease.name.clone()));
             }
         }

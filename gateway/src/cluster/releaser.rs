@@ -27,12 +27,13 @@ pub struct Releaser {
 }
 
 impl Releaser {
-    /// Fails if a new release must not be sent, because it could not be resent.
-    pub fn check_room(&self) -> Result<(), Rejection> {
-        match self.tasks.len() < UNANSWERED_MAX {
+    /// Fails if `count` new releases must not be sent, because they could not be resent.
+    pub fn check_room(&self, count: usize) -> Result<(), Rejection> {
+        match self.tasks.len() + count <= UNANSWERED_MAX {
             true => Ok(()),
             false => Err(Rejection::NoLeader(format!(
-                "the release was not sent, because {UNANSWERED_MAX} earlier releases have no response; retry, and check `raftlock status`"
+                "the release was not sent, because {} earlier releases have no response; retry, and check `raftlock status`",
+                self.tasks.len()
             ))),
         }
     }

@@ -91,7 +91,9 @@ impl Transaction<'_> {
         }
     }
 
-    /// Calls `Lock` for one lock at a time, and stops at the first that is not granted.
+    /// Calls `Lock` for one lock at a time, in name order, and stops at the first that is not
+    /// granted. With concurrent calls, two scripts could each get a lock that the other needs, and
+    /// both would fail.
     async fn send_lock_calls(&self, locks: &[Acquisition], stamp: Stamp) -> LockCalls {
         let mut leases = Vec::new();
         for Acquisition { name, value, ttl, is_default_ttl } in locks {
@@ -144,7 +146,7 @@ impl Transaction<'_> {
         self.lock_order.begin_reduction();
 
         for Lease { name, claim, token, .. } in leases {
-            if self.releaser.check_room().is_ok()
+            if self.releaser.check_room(1).is_ok()
                 && self.caller.unlock(&name, &claim, token).await.response.is_err()
             {
                 let entry = self.lock_order.split_off(&name);

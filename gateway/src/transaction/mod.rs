@@ -139,7 +139,9 @@ impl Transaction<'_> {
         let mut conflicts = 0;
         while conflicts <= CONFLICTS_MAX {
             let plan = self.read_and_plan(&mut known).await?;
-            self.admitted.finish_reading();
+            if !matches!(plan.changes, Changes::Update(_)) {
+                self.admitted.finish_reading();
+            }
 
             // A release confirms nothing to its client, so it need not wait for other releases.
             if !plan.changes.is_release() {

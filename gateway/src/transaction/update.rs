@@ -9,6 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::{Knowledge, Transaction};
@@ -70,28 +71,28 @@ impl Transaction<'_> {
         holds.retain(|(_, hold, _)| !known.released_tokens.contains(&hold.token));
         self.check_release_ages(&holds, known).await?;
 
-        let mut leases = Vec::new();
-        let mut gone = Vec::new();
+        let mut releases = Vec::new();
+        let mut renewals = Vec::new();
         for (name, mut hold, update) in holds {
             let Some(claim) = hold.claim.take() else { continue };
-            let (HoldUpdate::Extend(ttl) | HoldUpdate::SetTtl(ttl)) = update else {
-                match self.release(&name, claim, &hold).await? {
-                    Updated::Done => known.released_tokens.extend([hold.token]),
-                    Updated::Gone => gone.push(name),
+            match update {
+                HoldUpdate::Release => releases.push((name, claim, hold)),
+                HoldUpdate::Extend(ttl) => {
+                    renewals.push((Lease::unconfirmed(name, claim, hold.token, ttl), None));
                 }
-                continue;
-            };
-
-            let mut lease = Lease::unconfirmed(name, claim, hold.token, ttl);
-            if matches!(update, HoldUpdate::SetTtl(_))
-                && self.set_ttl(&mut lease, &hold, known).await? == Updated::Gone
-            {
-                known.treat_as_free(lease.name);
-                return Ok(false);
+                HoldUpdate::SetTtl(ttl) => {
+                    renewals.push((Lease::unconfirmed(name, claim, hold.token, ttl), Some(hold)));
+                }
             }
-            leases.push(lease);
         }
 
+        let mut gone = self.release(releases, known).await?;
+        if let Some(name) = self.set_ttls(&mut renewals, known).await? {
+            known.treat_as_free(name);
+            return Ok(false);
+        }
+
+        let mut leases = Vec::from_iter(renewals.into_iter().map(|(lease, _)| lease));
         if !leases.is_empty() {
             self.lock_order.unblock_later_commands();
             // This also sends each `Extend`, because an unconfirmed lease is due for renewal.
@@ -118,45 +119,65 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// If the release gets no response, it is resent in the background, and later commands on the
+    /// Releases the holds concurrently, so that they share commits. Returns the names of those that
+    /// were already gone.
+    ///
+    /// If a release gets no response, it is resent in the background, and later commands on its
     /// lock keep waiting for it.
     async fn release(
         &mut self,
-        name: &str,
-        claim: Claim,
-        hold: &Hold,
-    ) -> Result<Updated, Rejection> {
-        self.releaser.check_room()?;
+        holds: Vec<(String, Claim, Hold)>,
+        known: &mut Knowledge,
+    ) -> Result<Vec<String>, Rejection> {
+        if holds.is_empty() {
+            return Ok(Vec::new());
+        }
+        self.releaser.check_room(holds.len())?;
         self.lock_order.begin_reduction();
 
-        let called = self.caller.release(name, &claim, hold.token, hold.lasts_until).await;
-        self.grants.remove(name, hold.token);
-        if called.response.is_err() && called.has_lost_attempt {
-            self.releaser.resend(
-                &self.caller,
-                name.to_owned(),
-                claim,
-                hold.token,
-                self.lock_order.split_off(name),
-            );
+        let calls = holds.iter().map(|(name, claim, hold)| {
+            self.caller.release(name, claim, hold.token, hold.lasts_until)
+        });
+        let results = join_all(calls).await;
+
+        let mut gone = Vec::new();
+        let mut failure = None;
+        for ((name, claim, hold), called) in holds.into_iter().zip(results) {
+            self.grants.remove(&name, hold.token);
+            match called.response {
+                Ok(Updated::Done) => known.released_tokens.extend([hold.token]),
+                Ok(Updated::Gone) => gone.push(name),
+                Err(rejection) => {
+                    if called.has_lost_attempt {
+                        let entry = self.lock_order.split_off(&name);
+                        self.releaser.resend(&self.caller, name, claim, hold.token, entry);
+                    }
+                    failure.get_or_insert(rejection);
+                }
+            }
         }
-        called.response
+        failure.map_or(Ok(gone), Err)
     }
 
-    /// Extends or shortens a lease to its new TTL.
-    async fn set_ttl(
+    /// Extends or shortens to its new TTL each lease that comes with the hold that was read. If a
+    /// hold is gone, returns the name of its lock.
+    async fn set_ttls(
         &mut self,
-        lease: &mut Lease,
-        hold: &Hold,
+        renewals: &mut [(Lease, Option<Hold>)],
         known: &Knowledge,
-    ) -> Result<Updated, Rejection> {
-        if hold.outlasts(lease.ttl) {
-            return Box::pin(self.shorten(lease, hold, known)).await;
+    ) -> Result<Option<String>, Rejection> {
+        let mut extensions = Vec::new();
+        for (lease, hold) in renewals {
+            let Some(hold) = hold else { continue };
+            if !hold.outlasts(lease.ttl) {
+                // The version lets the cluster store this TTL. The lease that was read is no
+                // longer, so it cannot get shorter.
+                extensions.push((lease, hold.version));
+            } else if Box::pin(self.shorten(lease, hold, known)).await? == Updated::Gone {
+                return Ok(Some(lease.name.clone()));
+            }
         }
-
-        // The version lets the cluster store this TTL. The lease that was read is no longer, so it
-        // cannot get shorter.
-        self.caller.renew(lease, hold.version).await
+        self.caller.renew_all(extensions).await
     }
 
     /// Shortens a lease. The client may have given up on this command and renewed the lease since,

@@ -140,6 +140,31 @@ async fn several_keys_are_acquired_together_or_not_at_all() {
 }
 
 #[tokio::test]
+async fn the_renewals_and_releases_of_a_script_share_commits() {
+    raftlock_harness::cpu::reserve_core();
+    let (cluster, _, mut redis) = simple().await;
+    let commits = || cluster.status(0).counters.expect("it leads").batches;
+    let keys = Vec::from_iter((0..64).map(|key| format!("k{key}")));
+    for key in &keys {
+        redis.check(&format!("SET {key} v NX EX 600 => OK")).await;
+    }
+
+    let keys = keys.join(" ");
+    for (change, held) in [("'expire', key, 900", 64), ("'del', key", 0)] {
+        let script = format!(
+            "for _, key in ipairs(KEYS) do \
+             if redis.call('get', key) == ARGV[1] then redis.call({change}) end end return 1"
+        );
+        let before = commits();
+        assert_eq!(redis.eval_in_budget(&script, &format!("64 {keys} v")).await, "1");
+
+        let committed = commits() - before;
+        assert!(committed <= 8, "{committed} commits for {change}");
+        assert_eq!(redis.number(&format!("EXISTS {keys}")).await, held);
+    }
+}
+
+#[tokio::test]
 async fn a_rejected_script_changes_nothing_and_cannot_catch_the_rejection() {
     let (_cluster, _, mut redis) = simple().await;
     for rest in [
