@@ -184,3 +184,22 @@ async fn lowering_the_limits_breaks_neither_held_locks_nor_unbounded_waits() {
     driver.ask("lock-0", "release", "released").await;
     driver.says("endless", "held").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/conformance/run"]
+async fn a_skipped_job_releases_nothing() {
+    let (cluster, mut driver, sdk) = start(1).await;
+    let commands = async || {
+        cluster.status(0).await.and_then(|status| status.counters).expect("it leads").commands
+    };
+    let report = sdk.lock("report").await.expect("free");
+    report.finish(Duration::from_secs(600)).await.expect("it is held");
+
+    let before = commands().await;
+    for id in 0..20 {
+        driver.ask(&id.to_string(), "once report keep=60000", "done").await;
+    }
+    // Rust and Python also open a session.
+    let sent = commands().await - before;
+    assert!(sent < 25, "{sent} commands for 20 skipped jobs");
+}

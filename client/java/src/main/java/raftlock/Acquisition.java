@@ -321,7 +321,8 @@ final class Acquisition {
         }
         var json = answer.json();
         if (!json.is("success")) {
-            if (until == 0 && !answer.isRepeat()) {
+            boolean mayBeQueued = until != 0 && !json.is("done");
+            if (!mayBeQueued && !answer.isRepeat()) {
                 leases.remove(lease); // There is nothing to release.
             }
             if (json.is("done") && scheduled != null) {
@@ -351,14 +352,14 @@ final class Acquisition {
      */
     private Call.Answer ask(Lease lease, long until, LongSupplier deadline)
             throws InterruptedException {
-        boolean triesFirst = until != 0 && client.cluster.isCrowded();
-        if (triesFirst) {
-            var tried = ask(lease, 0, deadline);
-            if (tried.json().is("success") || tried.json().is("done")) {
-                return tried;
-            }
+        if (until == 0 || !client.cluster.isCrowded()) {
+            return await(start(lease, until, deadline), false);
         }
-        return await(start(lease, until, deadline), triesFirst);
+        var tried = ask(lease, 0, deadline);
+        if (tried.json().is("success") || tried.json().is("done")) {
+            return tried;
+        }
+        return await(start(lease, until, deadline), true).asRepeat();
     }
 
     private Attempt start(Lease lease, long until, LongSupplier deadline) {
