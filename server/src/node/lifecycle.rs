@@ -218,7 +218,13 @@ impl NodeTask {
         };
 
         let relays = Relays::new(links.clone(), config.auth.is_some());
-        let placement = Placement::new(raft, &admin.proposer, &admin.roster, config.election_max);
+        let placement = Placement::new(
+            raft,
+            &admin.proposer,
+            &admin.roster,
+            config.election_max,
+            environment.has_own_thread,
+        );
         let work = async {
             tokio::join!(
                 route::run(&admin.edge, &local, &admin.roster, relays, config.election_max),

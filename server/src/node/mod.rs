@@ -24,6 +24,7 @@ mod own_runtime;
 mod placement;
 mod ports;
 mod route;
+mod starvation;
 mod version_check;
 
 use std::any::Any;
@@ -108,6 +109,10 @@ pub struct Environment {
     /// The state machine versions under which the server serves. It reports the newest to its peers.
     #[doc(hidden)]
     pub rules: RangeInclusive<u32>,
+    /// Whether the server runs on one thread that nothing else blocks. Only then can it tell that
+    /// it is starved of CPU time.
+    #[doc(hidden)]
+    pub has_own_thread: bool,
 }
 
 impl Default for Environment {
@@ -121,6 +126,7 @@ impl Default for Environment {
             space: Arc::new(DiskSpace),
             witness: None,
             rules: RULES_SERVED,
+            has_own_thread: false,
         }
     }
 }

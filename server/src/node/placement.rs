@@ -15,6 +15,10 @@
 //! followers cannot connect, for example because of a firewall. Raft would never replace that
 //! leader, whose outbound connections still work.
 //!
+//! A *starved* leader, which is kept off the CPU, still sends its heartbeats in time, while its
+//! clients lose their locks. It transfers leadership too, but keeps its rank, because the other
+//! servers may be no better off.
+//!
 //! A leader whose disk hangs keeps leading, and commits through its followers. It could not store
 //! its successor's vote, so it would never learn where to forward requests.
 //! `raft/leadership/quorum.rs` replaces such a leader if its commits stop.
@@ -26,6 +30,7 @@ use std::time::Duration;
 use raftlock_proto::majority;
 use tokio::time::{Instant, sleep};
 
+use super::starvation;
 use crate::cluster::members::roster::Roster;
 use crate::cluster::members::{Liveness, MemberView};
 use crate::proposer::Proposer;
@@ -64,8 +69,8 @@ const LOW_DISK_AGAIN: Duration = Duration::from_secs(30);
 /// up. No new locks are granted until a transfer succeeds, but each attempt also delays renewals.
 const LOW_DISK_RETRY: Duration = Duration::from_secs(3);
 
-/// The successor of a last-resort or unreachable leader must be healthy for this many consecutive
-/// rounds, which excludes a server in a crash loop.
+/// The successor of a last-resort, unreachable or starved leader must be healthy for this many
+/// consecutive rounds, which excludes a server in a crash loop.
 const HEALTHY_ROUNDS: u32 = 3;
 
 /// The pause before the next transfer to the same server. It doubles with each transfer.
@@ -82,6 +87,10 @@ const BACKOFF_FAILED_MAX: Duration = Duration::from_secs(300);
 /// A server's backoff is reset this long after its last pause has ended.
 const BACKOFF_KEPT: Duration = Duration::from_secs(60);
 
+/// The pause after a starved leader has transferred leadership. It is long, because leadership
+/// keeps moving if all servers are starved, and each transfer interrupts the service.
+const STARVED_AGAIN: Duration = Duration::from_secs(600);
+
 /// Decides when this server stands for election, and when it transfers leadership.
 pub struct Placement<'a> {
     raft: &'a RaftHandle,
@@ -91,6 +100,10 @@ pub struct Placement<'a> {
     /// When this server last served as the leader or heard from one.
     led_until: Instant,
     next_low_disk_transfer: Instant,
+    /// `None` if this server cannot tell whether it is starved.
+    next_starved_transfer: Option<Instant>,
+    /// Whether this server led and was starved in the previous round.
+    was_starved: bool,
     /// The serving term and the last log index in the previous round.
     previous: Option<(ServingTerm, u64)>,
     successors: Successors,
@@ -102,6 +115,7 @@ impl<'a> Placement<'a> {
         proposer: &'a Proposer,
         roster: &'a Roster,
         election_max: Duration,
+        has_own_thread: bool,
     ) -> Self {
         let now = Instant::now();
         let successors = Successors::default();
@@ -112,6 +126,8 @@ impl<'a> Placement<'a> {
             election_max,
             led_until: now,
             next_low_disk_transfer: now,
+            next_starved_transfer: has_own_thread.then_some(now),
+            was_starved: false,
             previous: None,
             successors,
         }
@@ -132,12 +148,19 @@ impl<'a> Placement<'a> {
         self.gate_elections();
 
         let previous = self.previous.take();
+        let was_starved = std::mem::take(&mut self.was_starved);
         match ranks.own() {
             _ if ranks.disk_is_low() => self.leave_low_disk().await,
             _ if self.is_unreachable() => self.leave_unreachable(previous).await,
+            LeaderRank::Normal if was_starved => self.leave_starved(previous).await,
             LeaderRank::Normal => {}
             _ if ranks.disk().is_stalled => {}
             rank => self.leave_worse_rank(rank, previous).await,
+        }
+
+        if self.may_leave_starved() {
+            self.was_starved = starvation::observe(ROUND).await;
+            return;
         }
 
         let checks = if ranks.own() > LeaderRank::Normal { ELECTION_CHECKS } else { 1 };
@@ -223,6 +246,30 @@ impl<'a> Placement<'a> {
         self.proposer.hand_over(self.raft, Some(target), self.election_max).await;
         // Assume success, because the new leader may be unable to contact this server.
         self.successors.back_off(target, true);
+    }
+
+    fn may_leave_starved(&self) -> bool {
+        self.next_starved_transfer.is_some_and(|next| Instant::now() >= next)
+            && self.raft.ranks().own() == LeaderRank::Normal
+            && self.serving().is_some()
+            && self.raft.membership().voters.len() > 1
+    }
+
+    /// A successor must be healthy in consecutive calls, so a brief starvation causes no transfer.
+    async fn leave_starved(&mut self, previous: Option<(ServingTerm, u64)>) {
+        let is_eligible = |report: RankReport| report.rank == LeaderRank::Normal;
+        let Some(target) = self.successor(previous, is_eligible) else { return };
+        tracing::warn!(
+            "the leader is starved of CPU time: transferring leadership. Check its CPU limit, and the load on its host"
+        );
+
+        let term = self.raft.leadership().borrow().term;
+        self.proposer.hand_over(self.raft, Some(target), self.election_max).await;
+        let has_left = self.raft.leadership().borrow().term != term;
+        self.successors.back_off(target, has_left);
+        if has_left {
+            self.next_starved_transfer = Some(Instant::now() + STARVED_AGAIN);
+        }
     }
 
     /// Records which eligible voters are healthy in this round, and returns one that has been
@@ -313,8 +360,8 @@ fn reaches_quorum(me: u64, members: &[MemberView], counts: impl Fn(&MemberView) 
     voters().filter(responds).count() >= majority(voters().count())
 }
 
-/// Chooses the successor of a last-resort or unreachable leader. Its maps stay small, because their
-/// entries expire within minutes.
+/// Chooses the successor of a last-resort, unreachable or starved leader. Its maps stay small,
+/// because their entries expire within minutes.
 #[derive(Default)]
 struct Successors {
     /// In how many consecutive rounds each server was healthy.

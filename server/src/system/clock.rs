@@ -79,6 +79,14 @@ pub(crate) fn yield_thread(limit: Duration) -> bool {
     offered.elapsed() <= limit
 }
 
+/// Returns the CPU time that the calling thread has used, or `None` if the system does not tell.
+pub(crate) fn thread_cpu_time() -> Option<Duration> {
+    #[cfg(unix)]
+    return rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().ok();
+    #[cfg(not(unix))]
+    None
+}
+
 /// Computes how much cluster time each batch adds during one leadership term.
 #[derive(Debug)]
 pub struct LeaderClock {

@@ -8,12 +8,14 @@
 //! ```text
 //! floods    the load, from 1,200 connections
 //! holders   clients of each kind that renew a lock with a 5 s TTL on time
+//! starved   a leader that gets a fraction of the CPU time that it needs
 //! ```
 
 #![cfg(target_os = "linux")]
 
 mod floods;
 mod holders;
+mod starved;
 
 use std::path::PathBuf;
 use std::process::Command;
