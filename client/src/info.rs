@@ -218,6 +218,16 @@ pub struct LockSummary {
     /// Whether the lock is [marked done](crate::LockGuard::finish). If so, `remaining` is the rest
     /// of the retention period.
     pub done: bool,
+    /// The time since that holder was granted the lock, or since it was marked done.
+    #[cfg_attr(feature = "serde", serde(default))]
+    pub held: Duration,
+    /// The time that the first waiter has spent waiting, or zero if there is none.
+    #[cfg_attr(feature = "serde", serde(default))]
+    pub waiting: Duration,
+    /// Whether that holder's lock has been revoked. If so, the holder loses it after `remaining`.
+    /// [`Client::get`](crate::Client::get) tells who revoked it, and why.
+    #[cfg_attr(feature = "serde", serde(default))]
+    pub revoked: bool,
 }
 
 /// A page of a lock listing.

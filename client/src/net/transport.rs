@@ -518,6 +518,9 @@ fn lock_page(m: v1::ListLocksResponse) -> LockPage {
         holder_count: m.holder_count,
         queue_length: m.queue_length,
         done: m.done,
+        held: millis(m.held_ms),
+        waiting: millis(m.waiting_ms),
+        revoked: m.revoked,
     };
     LockPage {
         locks: m.locks.into_iter().map(summary).collect(),

@@ -68,6 +68,18 @@ async fn a_listing_gathers_all_pages() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_listing_has_the_hold_time_the_wait_time_and_the_revocation() {
+    let (_net, server, client) = pair().await;
+    let lock =
+        v1::LockSummary { held_ms: 1_500, waiting_ms: 250, revoked: true, ..Default::default() };
+    let page = v1::ListLocksResponse { locks: vec![lock], ..Default::default() };
+    server.responses.lock().unwrap().pages.push_back(Ok(page));
+
+    let lock = &client.list("").await.unwrap()[0];
+    assert_eq!((lock.held, lock.waiting, lock.revoked), (s(1.5), s(0.25), true));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_read_retries_transient_errors_on_another_server_and_returns_permanent_errors() {
     let net = Net::default();
     let (a, b) = (net.server("a:1"), net.server("b:1"));
