@@ -322,11 +322,12 @@ impl LockGuard {
     ///
     /// Dropping the future drops `work`. The lock stays held. If you then drop the guard, the
     /// release waits for the [lock delay](crate::LockBuilder::lock_delay).
-    pub async fn run<F: Future>(&self, work: F) -> Result<F::Output, Error> {
+    pub async fn run<F: IntoFuture>(&self, work: F) -> Result<F::Output, Error> {
         // Declared first, so that it is dropped after `work`.
         let mut running = self.begin_work()?;
         let mut lost = pin!(self.lost());
-        let mut work = pin!(Block::new(self.handle.clone(), self.cell.clone()).enclose(work));
+        let block = Block::new(self.handle.clone(), self.cell.clone());
+        let mut work = pin!(block.enclose(work.into_future()));
 
         let output = poll_fn(|cx| {
             // Check the clock instead of relying on `lost`. After a process pause, a timer in

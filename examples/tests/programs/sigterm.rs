@@ -105,7 +105,7 @@ async fn holder() {
     let client = Client::from_env().await.expect("a server responds");
     let first = client.lock("first").await.expect("granted");
     println!("holds the first lock");
-    let itself = first.run(client.lock("first").wait(Duration::from_secs(600)).acquire()).await;
+    let itself = first.run(client.lock("first").wait(Duration::from_secs(600))).await;
     let nested = matches!(itself, Ok(Err(Error::Stopped))) && stop.is_cancelled();
     let tried = client.lock("second").until(stop.clone()).try_acquire().await;
     let tried = matches!(tried, Err(Error::Stopped));
