@@ -141,9 +141,16 @@ impl LockBuilder {
         self
     }
 
-    /// Sets the wait timeout. With zero, the request fails instead of queuing. While connected to a
-    /// server, the client waits up to 0.5 s longer for the cluster's response, so that the error
-    /// can identify the holder.
+    /// Sets the wait timeout, after which the request fails with [`Error::WaitTimeout`]. While
+    /// connected to a server, the client waits up to 0.5 s longer for the cluster's response, so
+    /// that the error can identify the holder.
+    ///
+    /// With a zero timeout, the request never queues, but it still waits for a response, for up to
+    /// the [connect timeout](crate::ClientBuilder::connect_timeout).
+    ///
+    /// An outage does not extend the timeout. When it expires, a request that was queued fails with
+    /// `WaitTimeout`, and one that no server has responded to fails with [`Error::Unavailable`].
+    /// Either way, the client cancels the request in the cluster.
     pub fn wait(mut self, wait: Duration) -> LockBuilder {
         self.wanted.wait = Some(wait);
         self
