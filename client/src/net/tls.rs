@@ -23,7 +23,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::client::{Resumption, WebPkiServerVerifier};
-use tokio_rustls::rustls::crypto::{CryptoProvider, aws_lc_rs};
+use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::pki_types::{
     CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName, UnixTime,
 };
@@ -132,7 +132,7 @@ impl TlsFiles {
 
     /// Returns a verifier for server certificates.
     pub fn server_verifier(&self) -> io::Result<Arc<WebPkiServerVerifier>> {
-        let verifier = WebPkiServerVerifier::builder_with_provider(self.roots()?, provider());
+        let verifier = WebPkiServerVerifier::builder_with_provider(self.roots()?, provider()?);
         // A CRL covers only one CA, so accept certificates from CAs that have no CRL.
         let verifier =
             verifier.with_crls(self.revocation_lists()?).allow_unknown_revocation_status();
@@ -142,7 +142,7 @@ impl TlsFiles {
     /// Returns a verifier for client certificates. Unless `needed` is set, it also accepts clients
     /// without a certificate.
     pub fn client_verifier(&self, needed: bool) -> io::Result<Arc<dyn ClientCertVerifier>> {
-        let verifier = WebPkiClientVerifier::builder_with_provider(self.roots()?, provider());
+        let verifier = WebPkiClientVerifier::builder_with_provider(self.roots()?, provider()?);
         let verifier = if needed { verifier } else { verifier.allow_unauthenticated() };
         let verifier =
             verifier.with_crls(self.revocation_lists()?).allow_unknown_revocation_status();
@@ -173,8 +173,8 @@ impl TlsFiles {
 
     /// Builds the configuration for connections to servers.
     pub fn client_config(&self) -> io::Result<Arc<TlsConfig>> {
-        let config = TlsConfig::builder_with_provider(provider());
-        let config = config.with_protocol_versions(&[&TLS13]).expect("the provider has TLS 1.3");
+        let config = TlsConfig::builder_with_provider(provider()?);
+        let config = config.with_protocol_versions(&[&TLS13]).map_err(io::Error::other)?;
         let config = config.with_webpki_verifier(self.server_verifier()?);
 
         let mut config = match self.identity()? {
@@ -213,10 +213,23 @@ pub fn is_signed_by(certificate: &str, ca: &str) -> io::Result<bool> {
         .is_ok())
 }
 
-/// The crypto provider. Every configuration sets it explicitly, because the application may have
-/// installed a different default.
-pub fn provider() -> Arc<CryptoProvider> {
-    Arc::new(aws_lc_rs::default_provider())
+/// The crypto provider that the crate's features select. Every configuration sets it explicitly,
+/// because rustls panics if it has to choose between two.
+pub fn provider() -> io::Result<Arc<CryptoProvider>> {
+    if cfg!(all(feature = "aws-lc-rs", feature = "ring"))
+        && let Some(installed) = CryptoProvider::get_default()
+    {
+        return Ok(installed.clone());
+    }
+
+    #[cfg(feature = "aws-lc-rs")]
+    return Ok(Arc::new(tokio_rustls::rustls::crypto::aws_lc_rs::default_provider()));
+    #[cfg(all(feature = "ring", not(feature = "aws-lc-rs")))]
+    return Ok(Arc::new(tokio_rustls::rustls::crypto::ring::default_provider()));
+    #[cfg(not(any(feature = "aws-lc-rs", feature = "ring")))]
+    Err(io::Error::other(
+        "this build has no TLS; enable the `aws-lc-rs` or `ring` feature of the raftlock crate",
+    ))
 }
 
 fn wrong(file: &str, why: impl Display) -> io::Error {

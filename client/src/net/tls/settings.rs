@@ -36,6 +36,10 @@ impl TlsSettings {
     }
 
     fn try_secure(self, dial: Dial) -> io::Result<Dial> {
+        if self.is_enabled() {
+            // Otherwise the error would blame a certificate file.
+            super::provider()?;
+        }
         if !self.is_without_directory() {
             let Some(directory) = self.directory.or(self.from_environment) else { return Ok(dial) };
             return Ok(over(dial, TlsDirectory::open(&directory, TlsFiles::client_config)?));
