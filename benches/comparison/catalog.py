@@ -20,6 +20,8 @@ RIVALS = {
 }
 #: The clients that start on the first server that responds, which is usually a follower.
 JSON_CLIENTS = ("go", "java", "javascript")
+#: The Rust client, with guards that are dropped instead of released.
+DROPPED = "rust-drop"
 #: The only row whose servers are not warmed up.
 COLD = "stream-cold"
 
@@ -46,6 +48,7 @@ def systems(current: Version, released: Version | None, zookeeper: Servers, warm
     on_zookeeper = ["zookeeper", "java"]
     rows = [
         *client("rust", ["protoc"], lambda version: [*builds.rust(version), "raftlock"]),
+        Library(DROPPED, THROUGHPUT, ["protoc"], partial(clusters.RaftLock, current.program), lambda: [*builds.rust(current), "raftlock-drop"]),
         # This crate is faster on one thread than with tokio's default.
         crate("zookeeper-client", on_zookeeper, zookeeper, "env", "TOKIO_WORKER_THREADS=1"),
         crate("etcd-client", ["etcd"], clusters.Etcd),

@@ -1,4 +1,5 @@
-//! Load through a Rust lock library: `load raftlock|etcd-client|zookeeper-client|rslock`.
+//! Load through a Rust lock library:
+//! `load raftlock|raftlock-drop|etcd-client|zookeeper-client|rslock`.
 //! ../README.md describes the commands.
 
 use std::time::Duration;
@@ -15,6 +16,8 @@ const LEASE_SECS: u32 = 600;
 #[derive(Clone)]
 enum Library {
     RaftLock(raftlock::Client),
+    /// Drops each guard, and so does not wait for the release.
+    RaftLockDrop(raftlock::Client),
     Etcd { client: Box<etcd_client::Client>, lease: i64 },
     ZooKeeper(zookeeper_client::Client),
     Redlock(rslock::LockManager),
@@ -24,6 +27,7 @@ impl Library {
     async fn connect(name: &str, endpoint: &str) -> Result<Library> {
         Ok(match name {
             "raftlock" => Library::RaftLock(raftlock::Client::connect(endpoint).await?),
+            "raftlock-drop" => Library::RaftLockDrop(raftlock::Client::connect(endpoint).await?),
             "etcd-client" => Library::Etcd {
                 client: etcd_client::Client::connect([endpoint], None).await?.into(),
                 lease: 0,
@@ -48,13 +52,17 @@ impl Library {
         Ok(library)
     }
 
-    /// Acquires the lock, runs `work`, and waits for the release.
+    /// Acquires the lock, runs `work`, and releases the lock.
     async fn locked(&mut self, name: &str, work: impl Future<Output = ()>) -> Result<()> {
         match self {
             Library::RaftLock(client) => {
                 let guard = client.lock(name).await?;
                 work.await;
                 guard.release().await?;
+            }
+            Library::RaftLockDrop(client) => {
+                let _guard = client.lock(name).await?;
+                work.await;
             }
             Library::Etcd { client, lease } => {
                 let lock = client
@@ -97,7 +105,7 @@ async fn main() -> Result<()> {
         let (done, took) =
             run(&library, workload, count.parse()?, Duration::from_secs_f64(seconds.parse()?))
                 .await?;
-        if let Library::RaftLock(client) = library {
+        if let Library::RaftLock(client) | Library::RaftLockDrop(client) = library {
             client.close().await;
         }
         println!("{done} {}", took.as_secs_f64());

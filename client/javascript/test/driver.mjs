@@ -230,6 +230,7 @@ function options(words) {
     else if (key === "permits") [all.permits, all.capacity] = value.split("/").map(Number);
     else if (key === "meta") all.metadata = { ...all.metadata, ...metadata(value) };
     else if (key === "renew") all.autoRenew = value === "1";
+    else if (key === "background") all.backgroundRelease = true;
     else if (key === "age") all.startedAt = new Date(Date.now() - Number(value));
     else all[{ gap: "minGap", delay: "lockDelay", max: "maxHold" }[key] ?? key] = Number(value);
   }

@@ -59,6 +59,8 @@ def parse(words: list[str]) -> dict[str, Any]:
                 options["started_at"] = datetime.now(UTC) - timedelta(milliseconds=int(value))
             case "renew":
                 options["auto_renew"] = value != "0"
+            case "background":
+                options["background_release"] = True
             case "permits":
                 options["permits"] = tuple(map(int, value.split("/")))
             case "meta":

@@ -1,6 +1,6 @@
 //! Executes the commands of the conformance suite with the Rust SDK.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -23,6 +23,8 @@ pub struct Driver {
     stub: Option<Stub>,
     skips: tokio::sync::Mutex<Skips>,
     held: Mutex<HashMap<String, LockGuard>>,
+    /// The IDs whose `release` command drops the guard.
+    dropped: Mutex<HashSet<String>>,
     /// The work that waits for a `finish` or `fail` command, by ID. Only `finish` sends `true`.
     waiting: Mutex<HashMap<String, oneshot::Sender<bool>>>,
     cancellations: Mutex<HashMap<String, CancellationToken>>,
@@ -42,8 +44,8 @@ impl From<Error> for JobError {
 
 impl Driver {
     pub fn new(client: Client, stub: Option<Stub>, skips: Skips) -> Driver {
-        let (held, waiting, cancellations) = Default::default();
-        Driver { client, stub, skips: skips.into(), held, waiting, cancellations }
+        let (held, dropped, waiting, cancellations) = Default::default();
+        Driver { client, stub, skips: skips.into(), held, dropped, waiting, cancellations }
     }
 
     pub fn release_all(&self) {
@@ -59,6 +61,9 @@ impl Driver {
         let client = &self.client;
         Ok(Some(match *command {
             ["lock", names, ref options @ ..] => {
+                if options.contains(&"background=1") {
+                    locked(&self.dropped).insert(id.to_owned());
+                }
                 return self.lock(id, request(client, names, options)?.lock).await;
             }
             [kind @ ("block" | "once" | "every" | "lead"), name, ref options @ ..] => {
@@ -162,7 +167,10 @@ impl Driver {
                 "marked".into()
             }
             ["release"] => {
-                if let Ok(guard) = take() {
+                let is_dropped = locked(&self.dropped).remove(id);
+                if let Ok(guard) = take()
+                    && !is_dropped
+                {
                     let _ = guard.release().await;
                 }
                 "released".into()

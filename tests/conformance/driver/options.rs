@@ -39,7 +39,7 @@ pub fn request(client: &Client, names: &str, options: &[&str]) -> anyhow::Result
                 let (key, value) = entry.split_once(':').context("metadata is KEY:VALUE")?;
                 lock = lock.metadata(key, value);
             }
-            ("stubborn" | "quiet", _) => {}
+            ("stubborn" | "quiet" | "background", _) => {}
             ("age", ms) => started_at = Some(SystemTime::now() - millis(ms)?),
             ("keep", ms) => keep = millis(ms)?,
             ("period", ms) => period = millis(ms)?,

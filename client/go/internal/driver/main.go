@@ -112,6 +112,8 @@ func (t *task) parse(verb string, words []string) error {
 			if number == 0 {
 				t.options = append(t.options, raftlock.NoAutoRenew())
 			}
+		case "background":
+			t.options = append(t.options, raftlock.AsyncRelease())
 		case "delay":
 			t.options = append(t.options, raftlock.LockDelay(span))
 		case "max":

@@ -464,6 +464,7 @@ public final class Driver {
                 case "max" -> request = request.maxHold(millis(parts[1]));
                 case "renew" ->
                         request = parts[1].equals("0") ? request.withoutAutoRenew() : request;
+                case "background" -> request = request.releaseInBackground();
                 case "shared" -> request = request.shared();
                 case "permits" ->
                         request =
