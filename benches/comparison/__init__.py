@@ -12,6 +12,8 @@ workloads   the row for latency, failover and memory
 catalog     all rows
 record      the raw results, and their medians
 rounds      measures the systems in turn
+markdown    formats figures and tables
+features    the cost of each feature, through each interface
 page        RESULTS.md, and the README's figures
 targets     the performance targets
 checks      slow renewers must lose no lock

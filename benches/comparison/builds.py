@@ -121,3 +121,25 @@ def python(version: Version) -> Command:
 
 def python_peer(library: str) -> Command:
     return [sys.executable, DRIVERS / "load.py", library]
+
+
+@cache
+def conformance_driver(version: Version, language: str) -> Command:
+    """The program through which the conformance suite uses a client."""
+    clients = version.checkout / "client"
+    match language:
+        case "rust":
+            return [cargo_build("driver", "--package", "raftlock-cli", "--package", "raftlock-conformance")]
+        case "python":
+            package = Path(python(version)[1]).parent
+            return [sys.executable, shutil.copy(clients / "python/tests/driver.py", package)]
+        case "go":
+            driver = version.directory("go-driver") / "driver"
+            output("go", "build", "-buildvcs=false", "-o", driver, "./internal/driver", cwd=clients / "go")
+            return [driver]
+        case "java":
+            classes = version.directory("java-driver")
+            output("javac", "-d", classes, *clients.glob("java/src/main/java/raftlock/*.java"), *clients.glob("java/src/test/java/*.java"))
+            return ["java", "-cp", classes, "Driver"]
+        case _:
+            return ["node", clients / "javascript/test/driver.mjs"]

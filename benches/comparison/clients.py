@@ -15,7 +15,7 @@ from pathlib import Path
 from . import loads, paired, rounds
 from .catalog import JSON_CLIENTS
 from .clusters import RaftLock
-from .page import rounded, table
+from .markdown import rounded, table
 from .processes import log
 from .systems import BUSY, ONE, Library, System, checking_leader
 from .targets import LEVEL, LISTED_SHARE

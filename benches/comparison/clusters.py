@@ -10,6 +10,7 @@ import signal
 import socket
 import subprocess
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Self
 
@@ -95,6 +96,7 @@ class Cluster:
 
 class RaftLock(Cluster):
     protocol = "raftlock-stream"
+    server_flags: Sequence[str] = ()
 
     def __init__(self, program: Path, protocol: str = "", threads: int | None = None) -> None:
         super().__init__()
@@ -107,7 +109,7 @@ class RaftLock(Cluster):
         for number, (port, peer) in enumerate(zip(self.ports, peers, strict=True)):
             flags = [f"--node-name=n{number}", f"--data-dir=n{number}", f"--listen={HOST}:{port}", f"--http-listen={HOST}:0"]
             flags += [f"--peer-listen={peer}", f"--peer-advertise={peer}", f"--seeds={','.join(peers)}"]
-            self.spawn(self.program, "serve", *flags, "--bootstrap-expect=3", "--ballast=0", env=self.environment)
+            self.spawn(self.program, "serve", *flags, *self.server_flags, "--bootstrap-expect=3", "--ballast=0", env=self.environment)
         wait_for("RaftLock to be ready", lambda: all(self.status(port).get("ready") for port in self.ports))
 
     def status(self, port: int) -> Any:

@@ -2,10 +2,11 @@
 
 import re
 import statistics
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from .catalog import COLD, JAVA_WARM_SECS, JSON_CLIENTS, NODE_WARM_SECS, RIVALS, ZOOKEEPER_WARM_SECS
 from .loads import SETTLE_PAIRS, SETTLE_PAIRS_PER_CALLER, WARM_PAIRS, WARM_SECS_MAX
+from .markdown import rounded, table
 from .processes import ROOT, Failure
 from .record import Medians
 from .systems import BUSY, FEW, FOLLOWER, HOT, LISTED, MANY, ONE
@@ -310,13 +311,3 @@ def subject(names: Sequence[str]) -> str:
 
 def spread(values: Sequence[float], unit: str = "") -> str:
     return f"{rounded(statistics.median(values))}{unit} ({rounded(min(values))} to {rounded(max(values))})"
-
-
-def rounded(value: float) -> str:
-    """Two significant digits."""
-    value = float(f"{value:.2g}")
-    return f"{value:,.0f}" if value >= 10 else f"{value:#.2g}"
-
-
-def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    return "\n".join([f"| {' | '.join(header)} |", "|---" * len(header) + "|", *(f"| {' | '.join(row)} |" for row in rows)])

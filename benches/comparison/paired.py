@@ -16,7 +16,7 @@ from pathlib import Path
 
 from . import loads
 from .clusters import RaftLock
-from .page import rounded, table
+from .markdown import rounded, table
 from .processes import HOST, CpuMeter, log
 from .systems import BUSY, FEW, MANY, ONE
 from .targets import LEVEL

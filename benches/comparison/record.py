@@ -73,9 +73,9 @@ def occasion() -> Occasion:
     return {"date": time.strftime("%Y-%m-%d"), "commit": commit, "machine": machine}
 
 
-def save(file: Path, comparison: Comparison) -> None:
+def save(file: Path, results: Occasion) -> None:
     file.parent.mkdir(parents=True, exist_ok=True)
-    file.write_text(json.dumps(comparison, separators=(",", ":")) + "\n")
+    file.write_text(json.dumps(results, separators=(",", ":")) + "\n")
 
 
 def load(file: Path) -> Medians:

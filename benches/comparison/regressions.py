@@ -10,7 +10,8 @@ from pathlib import Path
 
 from . import loads, paired, watches
 from .clusters import RaftLock
-from .page import rounded, spread, table
+from .markdown import rounded, table
+from .page import spread
 from .processes import HOST, kill, log, wait_for
 from .systems import PAIRS
 from .workloads import bench

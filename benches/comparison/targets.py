@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from .catalog import JSON_CLIENTS, RIVALS
-from .page import rounded, table
+from .markdown import rounded, table
 from .record import Medians
 from .systems import BUSY, CONNECTIONS, LISTED, ONE, PAIRS, THROUGHPUT
 

@@ -53,6 +53,7 @@ TOOLS = {
     "java": Tool("apt-get install default-jdk-headless", lambda: output("javac", "--version"), (17,)),
     "node": Tool(conda("nodejs"), lambda: output("node", "--version"), (20,)),
     "etcd": Tool("apt-get install etcd-server", lambda: output("etcd", "--version"), (3, 4)),
+    "etcdctl": Tool("apt-get install etcd-client", lambda: output("etcdctl", "version"), (3, 4)),
     "zookeeper": Tool(
         "apt-get install libzookeeper-java",
         lambda: output("java", "-cp", ZOOKEEPER_CLASSPATH, "org.apache.zookeeper.version.VersionInfoMain"),
