@@ -3,6 +3,7 @@
 mod run;
 mod sigterm;
 
+mod partitions;
 mod payments;
 mod readme;
 mod recipes;
