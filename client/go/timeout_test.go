@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// The timeout recipe of docs/guides/clients.md. The outage begins when the work has committed, and
+// The timeout recipe of docs/reference/clients.md. The outage begins when the work has committed, and
 // the context ends during the release.
 func TestTimeoutDuringTheReleaseDoesNotFailCommittedWork(t *testing.T) {
 	t.Parallel()

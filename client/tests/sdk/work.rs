@@ -243,7 +243,7 @@ async fn a_done_mark_waits_for_metadata_updates_that_were_not_awaited() {
     assert_eq!(stream.release().await.keep_ms, 60_000);
 }
 
-/// The recipe in `docs/guides/clients.md`. The server fails just before the work commits.
+/// The recipe in `docs/reference/clients.md`. The server fails just before the work commits.
 #[tokio::test(start_paused = true)]
 async fn the_timeout_recipe_reports_work_that_commits_during_an_outage() {
     let (_net, mut server, client) = pair().await;

@@ -8,7 +8,7 @@ const INTRODUCTION: &str = "# API reference
 
 The client port (50051) serves these methods over gRPC. It also serves the unary methods and `Watch` as JSON, at
 `POST /raftlock.v1.SERVICE/METHOD`, with field names in camelCase and 64-bit integers as strings.
-[Other languages](../guides/other-languages.md) has examples and the rules that a client must follow.
+[Other languages](../guides/other-languages.md) has examples, and [Writing a client](../../client/WRITING-A-CLIENT.md) has the rules that a client must follow.
 [Errors](errors.md) lists the error reasons and HTTP statuses.
 
 ";

@@ -1,5 +1,5 @@
-//! Keeps the Go, JavaScript and Java clients easy to read side by side: the map in ARCHITECTURE.md
-//! is true.
+//! Keeps the Go, JavaScript and Java clients easy to read side by side: the map in
+//! client/WRITING-A-CLIENT.md is true.
 
 use raftlock_harness::manual::read;
 
@@ -33,7 +33,7 @@ fn declares(line: &str, name: &str) -> bool {
 
 #[test]
 fn the_functions_in_the_failover_map_exist() {
-    let page = read("ARCHITECTURE.md");
+    let page = read("client/WRITING-A-CLIENT.md");
     let rows = map_rows(&page);
     assert!(rows.len() > 10, "found only {} rules", rows.len());
 

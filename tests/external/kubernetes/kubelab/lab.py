@@ -106,7 +106,7 @@ class Lab:
 
     def documented(self, start: str) -> list[str]:
         """The manual's `helm` or `kubectl` command that begins with `start`."""
-        (line,) = re.findall(rf"(?m)(?:^ *|`)({re.escape(start)}[^`\n]*)", MANUAL.read_text())
+        (line,) = re.findall(rf"(?m)(?:^ *|`)({re.escape(start)}[^`\n]*)", MANUAL)
         program, *arguments = shlex.split(line, comments=True)
         return [self.programs.helm if program == "helm" else str(BIN / program), *arguments]
 

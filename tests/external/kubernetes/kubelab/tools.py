@@ -10,7 +10,7 @@ from raftlock_harness import ROOT
 from .support import run
 
 CHART = ROOT / "deploy/helm"
-MANUAL = ROOT / "docs/operations/kubernetes.md"
+MANUAL = (ROOT / "docs/operations/kubernetes.md").read_text() + (ROOT / "docs/reference/helm.md").read_text()
 TOOLS = ROOT / "target/external"
 BIN = TOOLS / "kubernetes/bin"
 HELMS = {"4": BIN / "helm", "3": TOOLS / "helm3/bin/helm"}

@@ -1,5 +1,5 @@
 //! Simulated clients that make unary gRPC calls instead of using the SDK, like applications in
-//! other languages. They follow the protocol described in `docs/guides/other-languages.md`.
+//! other languages. They follow the protocol described in `client/WRITING-A-CLIENT.md`.
 
 use std::time::Duration;
 

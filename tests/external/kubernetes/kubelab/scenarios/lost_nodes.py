@@ -29,7 +29,7 @@ ELECTION_SECONDS = 3
 
 
 def with_the_manuals_endpoints(lab: Lab) -> None:
-    (endpoints,) = re.findall(r"name: RAFTLOCK_ENDPOINTS\s+value: (\S+)", MANUAL.read_text())
+    (endpoints,) = re.findall(r"name: RAFTLOCK_ENDPOINTS\s+value: (\S+)", MANUAL)
     acl = install(lab, endpoints)
     application = Application(lab, endpoints)
 

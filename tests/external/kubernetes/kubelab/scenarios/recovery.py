@@ -36,11 +36,10 @@ def from_quorum_loss(lab: Lab) -> None:
     lab.in_pod("unlock", "finished", "--keep=1h")
     run(*lab.documented("kubectl -n locks scale"))
     run(*lab.documented("kubectl -n locks wait --for=delete"))
-    manual = MANUAL.read_text()
-    (pod,) = re.findall(r"(?s)<<'END'\n(.*?) *END\n", manual)
+    (pod,) = re.findall(r"(?s)<<'END'\n(.*?) *END\n", MANUAL)
     state = output_of(lab, pod)
     mentions(state, "held", "--grant-after", "--token-floor")
-    (backup_args,) = re.findall(r"`(args: \[backup.*?)`", manual)
+    (backup_args,) = re.findall(r"`(args: \[backup.*?)`", MANUAL)
     backup = lab.directory / "marks.jsonl"
     backup.write_text(output_of(lab, re.sub(r"args: .*", backup_args, pod)))
 

@@ -138,7 +138,7 @@ def after_refused_rollbacks(lab: Lab, helm: str) -> None:
     same(history(lab), ["superseded", "superseded", "deployed"], "the revisions")
     remedy = [shlex.join(lab.documented(start)[1:]) for start in ("kubectl -n locks delete secret", "helm -n locks rollback")]
     mentions(output, "voter raftlock-1 is not ready", BLOCKED, *remedy)
-    mentions(MANUAL.read_text(), BLOCKED)
+    mentions(MANUAL, BLOCKED)
 
     lab.step("after a refused automatic rollback, --no-hooks does not apply the refused upgrade")
     with lab.no_restart(), lab.down("raftlock-0"):
