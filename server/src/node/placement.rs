@@ -69,8 +69,8 @@ const LOW_DISK_AGAIN: Duration = Duration::from_secs(30);
 /// up. No new locks are granted until a transfer succeeds, but each attempt also delays renewals.
 const LOW_DISK_RETRY: Duration = Duration::from_secs(3);
 
-/// The successor of a last-resort, unreachable or starved leader must be healthy for this many
-/// consecutive rounds, which excludes a server in a crash loop.
+/// The successor of a last-resort or unreachable leader must be healthy for this many consecutive
+/// rounds, which excludes a server in a crash loop.
 const HEALTHY_ROUNDS: u32 = 3;
 
 /// The pause before the next transfer to the same server. It doubles with each transfer.
@@ -87,6 +87,13 @@ const BACKOFF_FAILED_MAX: Duration = Duration::from_secs(300);
 /// A server's backoff is reset this long after its last pause has ended.
 const BACKOFF_KEPT: Duration = Duration::from_secs(60);
 
+/// A leader must be starved in this many consecutive rounds, so that one pause causes no transfer.
+const STARVED_ROUNDS: u32 = 3;
+
+/// The minimum timeout of each step of a starved leader's transfer. Even its round trips can take
+/// most of an election timeout.
+const STARVED_STEP_LIMIT: Duration = Duration::from_secs(2);
+
 /// The pause after a starved leader has transferred leadership. It is long, because leadership
 /// keeps moving if all servers are starved, and each transfer interrupts the service.
 const STARVED_AGAIN: Duration = Duration::from_secs(600);
@@ -102,8 +109,8 @@ pub struct Placement<'a> {
     next_low_disk_transfer: Instant,
     /// `None` if this server cannot tell whether it is starved.
     next_starved_transfer: Option<Instant>,
-    /// Whether this server led and was starved in the previous round.
-    was_starved: bool,
+    /// In how many consecutive rounds this server has led and been starved.
+    starved_rounds: u32,
     /// The serving term and the last log index in the previous round.
     previous: Option<(ServingTerm, u64)>,
     successors: Successors,
@@ -127,7 +134,7 @@ impl<'a> Placement<'a> {
             led_until: now,
             next_low_disk_transfer: now,
             next_starved_transfer: has_own_thread.then_some(now),
-            was_starved: false,
+            starved_rounds: 0,
             previous: None,
             successors,
         }
@@ -148,18 +155,20 @@ impl<'a> Placement<'a> {
         self.gate_elections();
 
         let previous = self.previous.take();
-        let was_starved = std::mem::take(&mut self.was_starved);
+        let starved_rounds = std::mem::take(&mut self.starved_rounds);
         match ranks.own() {
             _ if ranks.disk_is_low() => self.leave_low_disk().await,
             _ if self.is_unreachable() => self.leave_unreachable(previous).await,
-            LeaderRank::Normal if was_starved => self.leave_starved(previous).await,
+            LeaderRank::Normal if starved_rounds >= STARVED_ROUNDS => self.leave_starved().await,
             LeaderRank::Normal => {}
             _ if ranks.disk().is_stalled => {}
             rank => self.leave_worse_rank(rank, previous).await,
         }
 
         if self.may_leave_starved() {
-            self.was_starved = starvation::observe(ROUND).await;
+            if starvation::observe(ROUND).await {
+                self.starved_rounds = starved_rounds.saturating_add(1);
+            }
             return;
         }
 
@@ -255,21 +264,30 @@ impl<'a> Placement<'a> {
             && self.raft.membership().voters.len() > 1
     }
 
-    /// A successor must be healthy in consecutive calls, so a brief starvation causes no transfer.
-    async fn leave_starved(&mut self, previous: Option<(ServingTerm, u64)>) {
-        let is_eligible = |report: RankReport| report.rank == LeaderRank::Normal;
-        let Some(target) = self.successor(previous, is_eligible) else { return };
+    /// Does not wait for a consistently healthy successor: a starved leader's pings often time out,
+    /// so it would never see one.
+    async fn leave_starved(&mut self) {
+        let raft = self.raft;
+        let can_lead = |target: &TransferTarget| {
+            let report = raft.ranks().peer(target.id);
+            target.is_connected
+                && report.is_some_and(|it| it.rank == LeaderRank::Normal && !it.cannot_lead)
+        };
+        let able = raft.transfer_targets().into_iter().filter(can_lead);
+        let Some(best) = able.max_by_key(|target| target.matched) else { return };
+        let Some(serving) = self.serving() else { return };
+
         tracing::warn!(
             "the leader is starved of CPU time: transferring leadership. Check its CPU limit, and the load on its host"
         );
+        let limit = self.election_max.max(STARVED_STEP_LIMIT);
+        self.proposer.hand_over(raft, Some(best.id), limit).await;
 
-        let term = self.raft.leadership().borrow().term;
-        self.proposer.hand_over(self.raft, Some(target), self.election_max).await;
-        let has_left = self.raft.leadership().borrow().term != term;
-        self.successors.back_off(target, has_left);
-        if has_left {
-            self.next_starved_transfer = Some(Instant::now() + STARVED_AGAIN);
-        }
+        let pause = match self.serving() == Some(serving) {
+            true => self.successors.back_off(best.id, false),
+            false => STARVED_AGAIN,
+        };
+        self.next_starved_transfer = Some(Instant::now() + pause);
     }
 
     /// Records which eligible voters are healthy in this round, and returns one that has been
@@ -360,8 +378,8 @@ fn reaches_quorum(me: u64, members: &[MemberView], counts: impl Fn(&MemberView) 
     voters().filter(responds).count() >= majority(voters().count())
 }
 
-/// Chooses the successor of a last-resort, unreachable or starved leader. Its maps stay small,
-/// because their entries expire within minutes.
+/// Chooses the successor of a last-resort or unreachable leader. Its maps stay small, because their
+/// entries expire within minutes.
 #[derive(Default)]
 struct Successors {
     /// In how many consecutive rounds each server was healthy.

@@ -63,7 +63,7 @@ async fn no_lock_is_lost_when_the_leader_gets_a_fifth_of_the_cpu_time_that_it_us
         let guard = client.lock(format!("held-{first}")).ttl(DURATION).await.expect("granted");
         holders.push((client, guard));
     }
-    let flood = Flood::start(FloodKind::SmallAcquires, deployment.address(1));
+    let flood = Flood::start(FloodKind::StreamAcquires, deployment.address(1));
 
     let (began, before) = (Instant::now(), cpu_seconds(cluster.pid(leader)));
     sleep(DURATION / 2).await;
