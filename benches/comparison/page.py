@@ -4,7 +4,8 @@ import re
 import statistics
 from collections.abc import Mapping, Sequence
 
-from .catalog import COLD, JAVA_WARM_SECS, JSON_CLIENTS, NODE_WARM_SECS, RIVALS, ZOOKEEPER_WARM_SECS
+from .catalog import COLD, DROPPED, JAVA_WARM_SECS, JSON_CLIENTS, NODE_WARM_SECS, RIVALS, ZOOKEEPER_WARM_SECS
+from .features import report
 from .loads import SETTLE_PAIRS, SETTLE_PAIRS_PER_CALLER, WARM_PAIRS, WARM_SECS_MAX
 from .markdown import rounded, table
 from .processes import ROOT, Failure
@@ -72,45 +73,32 @@ def overview(results: Medians) -> str:
     """The README's section."""
 
     def against(client: str, rival: str, cell: str) -> str:
-        ours = results.get(client, cell)
-        if not rival:
-            return rounded(ours)
-        if not results.values(rival, cell):
-            return f"{rounded(ours)}; Redlock has no queue"
-        theirs = results.get(rival, cell)
+        ours, theirs = results.get(client, cell), results.get(rival, cell)
         return f"{rounded(ours)} vs. {rounded(theirs)} (**{rounded(ours / theirs)}×**)"
 
     rows = [
-        [CLIENTS[client], LIBRARIES[rival][0] if rival else "None measured", *(against(client, rival, cell) for cell in SHARED)]
-        for client, rivals in (RIVALS | {"javascript": [""]}).items()
-        for rival in rivals
+        [CLIENTS[client], LIBRARIES[RIVALS[client][0]][0], *(against(client, RIVALS[client][0], cell) for cell in SHARED)]
+        for client in ("rust", "go", "java")
     ]
     latency, failover = (rounded(results.get("workloads", cell) / 1000) for cell in ("latency:1", "failover:5"))
     return f"""\
-Acquire/release pairs per second, RaftLock vs. the other library. Curator and kazoo use ZooKeeper, and rslock and pottery use Redlock on Redis.
-Each system runs on three servers and fsyncs each change. Servers and callers share {results.comparison["machine"].split(", ")[0]}.
+Acquire/release pairs per second, on three servers that fsync each change and share {results.comparison["machine"].split(" (")[0]} with the callers:
 
 {table(["Language", "Other library", *(COLUMNS[cell] for cell in SHARED)], rows)}
 
-{faster_libraries(results)} {ROUND_TRIPS}
-A handover passes one lock among 64 waiters.
-
-In `raftlock bench`, a pair takes {latency} ms. Grants pause for {failover} ms if the leader's process is killed, and for [up to 2 s](docs/operations/networking.md#failover) if
-its machine is lost.
-
-The table shows clients connected to the leader. Busy Go, Java and JavaScript clients find the leader if they know all servers.
-With only a load balancer's address, they may stay on a follower, which [can reduce throughput](benches/RESULTS.md#starting-on-a-follower).
-All figures are medians from one run of `benches/compare`. The [full results](benches/RESULTS.md) have the
-ranges, the method, and a comparison of the servers alone, without their libraries. {standing(results)}
-
-To benchmark RaftLock on your machine, run `cargo bench` (criterion).
+{faster_libraries(results)}
+A pair takes {latency} ms. Grants pause for {failover} ms if the leader is killed, and for [up to 2 s](docs/operations/networking.md#failover) if its machine is lost.
+The [full results](benches/RESULTS.md) have the method, Python, Redis and every feature. To measure your own machine, run `cargo bench`.
 """
 
 
 def library_table(results: Medians) -> str:
     titles: dict[str, str] = {}
     for client, language in CLIENTS.items():
-        titles |= {client: f"**RaftLock: {language}**"} | {rival: LIBRARIES[rival][0] for rival in RIVALS.get(client, [])}
+        titles[client] = f"**RaftLock: {language}**"
+        if client == "rust":
+            titles[DROPPED] = "**RaftLock: Rust, dropping the guard**"
+        titles |= {rival: LIBRARIES[rival][0] for rival in RIVALS.get(client, [])}
     rows = [
         [title, *(result(results, name, cell) for cell in SHARED), spread(results.values(name, ONE, "client_us"), " µs")]
         for name, title in titles.items()
@@ -161,6 +149,7 @@ def write_results(results: Medians) -> None:
     peers = {name: f"{texts[0]} {versions[name.replace('redlock', 'redis')]}" for name, texts in PEERS.items()}
     ours = {name: f"**RaftLock: {title}**" for name, title in (APIS | {"rust": "Rust client", "gateway": "Redis gateway"}).items()}
     ceilings = {api: rounded(1e6 / results.get(f"{api}-2-threads", FEW, "main_thread_us")) for api in APIS}
+    features = report.load(report.RESULTS)
     cold_loss = 1 - results.get(COLD, ONE) / results.get("stream", ONE)
     (ROOT / "benches/RESULTS.md").write_text(f"""\
 # Benchmark results
@@ -179,7 +168,8 @@ def write_results(results: Medians) -> None:
 ```sh
 cargo bench --bench lock_throughput         # run one of them
 raftlock bench pairs --endpoints s1:50051   # measure your own cluster; --help lists more workloads
-benches/compare                             # reproduce all tables below; --help says how to install the other systems
+benches/compare                             # reproduce the comparison below; --help says how to install the other systems
+benches/compare features                    # reproduce the tables of features
 ```
 
 A **pair** is one acquire followed by one confirmed release. Each result below is a median, followed by the range of all rounds.
@@ -192,6 +182,7 @@ Pairs per second from one process that is connected to the leader. Each caller h
 {library_table(results)}
 
 {faster_libraries(results)} {ROUND_TRIPS}
+A dropped guard does not wait for its release, whereas every other row does.
 Redlock has no queue, and so no handovers. pottery is limited by its own CPU time, and says little about the speed of Redis.
 
 ### Starting on a follower
@@ -226,6 +217,25 @@ Redis gateway, on ZooKeeper for handovers, and on PostgreSQL, which has a pool o
 One thread runs Raft, however many cores a server has. From that thread's CPU time per pair with 256 connections and `--threads 2`, we estimate a ceiling of
 {ceilings["stream"]} pairs per second on session streams, and {ceilings["json"]} over JSON.
 
+## Features
+
+Each cell has an operation's time as a multiple of that interface's plain pair, and in parentheses its commits. A slash separates two inputs, and a dash means
+that the interface lacks the feature. A pair on the command line is `raftlock run NAME -- true`.
+
+{report.cost_table(features)}
+
+- **The gateway acquires one key at a time,** in name order. With concurrent acquires, two scripts could each get a key that the other needs.
+- **`once` and `--lock-delay` wait 10 ms** after the command has exited, in case a service manager has signaled both processes.
+- **Go, JavaScript and Java learn of a revocation at their next renewal.**
+- **In Rust and Python,** a lock without automatic renewal or with a maximum hold time opens and closes its own session.
+
+The command line, beside etcd's on the same machine. Each operation includes the start of a process, except for handovers and watches:
+
+{report.etcd_table(features)}
+
+These two tables come from one run on commit {features["commit"]} ({features["date"]}). Each figure is the median of up to 60 operations by one caller on the leader, in
+turns with plain pairs. The client libraries get their commands through a pipe, which adds to both times. The three servers use TLS among themselves.
+
 ## Latency, failover and memory
 
 Measured with `raftlock bench`, which uses the Rust client. For frozen leaders and slow networks, see [Networking](../docs/operations/networking.md#failover).
@@ -237,7 +247,7 @@ The p99 with one caller [mostly measures our virtual machines](profile.md#tail-l
 
 ## Method
 
-All tables come from one run, on commit {comparison["commit"]} ({comparison["date"]}). Servers and clients share one machine: {comparison["machine"]}.
+Except for the features, all tables come from one run, on commit {comparison["commit"]} ({comparison["date"]}). Servers and clients share one machine: {comparison["machine"]}.
 Clients connect without TLS, to the leader unless stated otherwise, and every system fsyncs each change. RaftLock runs three servers with default settings, built as by `cargo install`.
 The [x86-64 packages](../docs/operations/deploying.md#packages) are faster, because of [profile-guided optimization](profile.md#profile-guided-optimization).
 

@@ -70,8 +70,9 @@ def targets(features: Features) -> Iterator[tuple[str, str, float, float]]:
                 yield f"Wait of {ms} ms", name, wait["ms"], 1.25 * ms + wait["pair_ms"] + 10
         if several := own.get("Pair of several locks: 64 names"):
             yield "64 names, commits", name, several["commits"] or 0, 8
-        if crowded := own.get("Write and watch a lock: beside 300 new prefix watches"):
-            yield "Watch beside prefix watches, ms after the write", name, crowded["ms"], 2 * crowded["pair_ms"]
+        if name != "cli" and (crowded := own.get("Write and watch a lock: beside 300 new prefix watches")):
+            # A write takes half a pair, and the watch may take twice as long again. The pairs of the CLI start processes.
+            yield "Write and watch beside prefix watches, ms", name, crowded["ms"], 1.5 * crowded["pair_ms"]
         if shared := own.get("Revoke 200 holds at an RTT of 20 ms: shared"):
             yield "Bulk revoke of shared locks, ms", name, shared["ms"], 3 * own["Revoke 200 holds at an RTT of 20 ms: exclusive"]["ms"]
 
