@@ -3,7 +3,7 @@
 //!
 //! The server that the client is connected to enforces the permission and the `rate` and `streams`
 //! quotas (`access.rs`). The leader enforces the `locks` and `memory` quotas (`leader/ledger.rs`).
-//! Both do so before anything is proposed. A test keeps `docs/operations/authorization.md` in sync.
+//! Both do so before anything is proposed. A test keeps `docs/reference/authorization.md` in sync.
 //!
 //! Health checks need no credentials, and gRPC reflection needs no permission. Neither reveals
 //! anything about locks.
@@ -136,7 +136,7 @@ mod tests {
             "| operation | permission | counts toward |\n|---|---|---|\n{}\n\n",
             rows.join("\n")
         );
-        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operations/authorization.md");
+        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/authorization.md");
         let text = std::fs::read_to_string(page).expect("the manual is in the repository");
         assert!(text.contains(&table), "{page} must contain:\n{table}");
     }
