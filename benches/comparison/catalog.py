@@ -48,7 +48,9 @@ def systems(current: Version, released: Version | None, zookeeper: Servers, warm
     on_zookeeper = ["zookeeper", "java"]
     rows = [
         *client("rust", ["protoc"], lambda version: [*builds.rust(version), "raftlock"]),
-        Library(DROPPED, THROUGHPUT, ["protoc"], partial(clusters.RaftLock, current.program), lambda: [*builds.rust(current), "raftlock-drop"]),
+        Library(
+            DROPPED, THROUGHPUT, ["protoc"], partial(clusters.RaftLock, current.program), lambda: [*builds.rust(current), "raftlock-drop"]
+        ),
         # This crate is faster on one thread than with tokio's default.
         crate("zookeeper-client", on_zookeeper, zookeeper, "env", "TOKIO_WORKER_THREADS=1"),
         crate("etcd-client", ["etcd"], clusters.Etcd),

@@ -1,7 +1,7 @@
 """The rows of the feature table in docs/guides/clients.md, each with a small and, if size matters, a large input."""
 
 import itertools
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 
 from ..processes import Failure, wait_for
@@ -93,7 +93,7 @@ def watch(new_prefix_watches: int, via: Interface, meter: Meter) -> None:
     changes = via.watch(name)
     next(changes)
 
-    writes = itertools.cycle([partial(stage.free, name), partial(stage.hold, [name])])
+    writes: Iterator[Callable[[], object]] = itertools.cycle([partial(stage.free, name), partial(stage.hold, [name])])
     for _ in meter.turns():
         with stage.new_prefix_watches(prefix, new_prefix_watches), meter.timing():
             next(writes)()

@@ -18,7 +18,10 @@ enum Library {
     RaftLock(raftlock::Client),
     /// Drops each guard, and so does not wait for the release.
     RaftLockDrop(raftlock::Client),
-    Etcd { client: Box<etcd_client::Client>, lease: i64 },
+    Etcd {
+        client: Box<etcd_client::Client>,
+        lease: i64,
+    },
     ZooKeeper(zookeeper_client::Client),
     Redlock(rslock::LockManager),
 }

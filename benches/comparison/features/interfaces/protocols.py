@@ -49,7 +49,11 @@ class Json(Interface):
 
     def change(self, method: str, held: Held, fields: Request) -> None:
         locks = zip(held.names, held.tokens, strict=True)
-        call_all(self.connection, method, [{"resourceId": name, "clientId": self.owner, "fencingToken": token, **fields} for name, token in locks])
+        call_all(
+            self.connection,
+            method,
+            [{"resourceId": name, "clientId": self.owner, "fencingToken": token, **fields} for name, token in locks],
+        )
 
     def release(self, held: Held) -> None:
         self.change("Unlock", held, {})
