@@ -1,4 +1,4 @@
-# A three-server cluster with mTLS, without Helm. See docs/operations/kubernetes.md for installation.
+# A three-server cluster with mTLS, without Helm. See docs/reference/helm.md#without-helm for installation.
 resources:
   - network.yaml
   - servers.yaml

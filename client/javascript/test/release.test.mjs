@@ -50,7 +50,7 @@ describe("release", TOGETHER, () => {
     await checked[Symbol.asyncDispose]();
   });
 
-  // This is the timeout recipe in docs/guides/clients.md.
+  // This is the timeout recipe in docs/reference/clients.md.
   it("does not fail finished work whose timeout passes during an outage", async (t) => {
     const { client } = await fake(t, { Unlock: () => NEVER });
     const controller = new AbortController();
