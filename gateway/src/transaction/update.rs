@@ -167,17 +167,27 @@ impl Transaction<'_> {
         known: &Knowledge,
     ) -> Result<Option<String>, Rejection> {
         let mut extensions = Vec::new();
+        let mut shortenings = Vec::new();
         for (lease, hold) in renewals {
-            let Some(hold) = hold else { continue };
-            if !hold.outlasts(lease.ttl) {
+            match &*hold {
+                Some(hold) if hold.outlasts(lease.ttl) => shortenings.push((lease, hold)),
                 // The version lets the cluster store this TTL. The lease that was read is no
                 // longer, so it cannot get shorter.
-                extensions.push((lease, hold.version));
-            } else if Box::pin(self.shorten(lease, hold, known)).await? == Updated::Gone {
+                Some(hold) => extensions.push((lease, hold.version)),
+                None => {}
+            }
+        }
+
+        // Extend first, because those leases may be about to expire.
+        if let Some(gone) = self.caller.renew_all(extensions).await? {
+            return Ok(Some(gone));
+        }
+        for (lease, hold) in shortenings {
+            if Box::pin(self.shorten(lease, hold, known)).await? == Updated::Gone {
                 return Ok(Some(lease.name.clone()));
             }
         }
-        self.caller.renew_all(extensions).await
+        Ok(None)
     }
 
     /// Shortens a lease. The client may have given up on this command and renewed the lease since,

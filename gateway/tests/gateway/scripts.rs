@@ -165,6 +165,20 @@ async fn the_renewals_and_releases_of_a_script_share_commits() {
 }
 
 #[tokio::test]
+async fn a_script_shortens_no_lease_if_one_of_its_extensions_fails() {
+    let (cluster, _, mut redis) = simple().await;
+    redis.check("SET a v NX EX 60 => OK\n SET b v NX EX 900 => OK").await;
+    let client = cluster.connect().await;
+    let token = client.get("a").await.expect("it serves").holders[0].token;
+    client.revoke("a", token, "").await.expect("it is held");
+
+    let renew = "for _, key in ipairs(KEYS) do if redis.call('get', key) ~= ARGV[1] then return 0 end end \
+                 for _, key in ipairs(KEYS) do redis.call('expire', key, 300) end return 1";
+    assert_eq!(redis.eval_in_budget(renew, "2 a b v").await, "0");
+    assert!(redis.number("TTL b").await > 300);
+}
+
+#[tokio::test]
 async fn a_rejected_script_changes_nothing_and_cannot_catch_the_rejection() {
     let (_cluster, _, mut redis) = simple().await;
     for rest in [
