@@ -57,8 +57,8 @@ pub struct Args {
     )]
     every: Option<Duration>,
     /// Minimum time between the starts of two runs, from 1s to less than --every. Lower it for
-    /// timers that have a random delay or that catch up after a reboot. Default: five
-    /// sixths of --every.
+    /// timers that have a random delay or that catch up after a reboot. Default: five sixths of
+    /// --every, or half on the host that ran the job last.
     #[arg(long, value_name = "TIME", value_parser = values::duration, conflicts_with = "keep")]
     min_gap: Option<Duration>,
     /// Count this run as having started at an earlier time, such as 02:00 or
