@@ -160,6 +160,9 @@ pub struct AppendReply {
     /// binary search. An empty list says nothing about the log.
     #[prost(message, repeated, tag = "17")]
     pub conflict_hint: ::prost::alloc::vec::Vec<LogId>,
+    /// The follower is kept off the CPU, so a starved leader gains nothing by transferring leadership to it.
+    #[prost(bool, tag = "18")]
+    pub starved: bool,
     #[prost(oneof = "append_reply::Result", tags = "2, 3, 4")]
     pub result: ::core::option::Option<append_reply::Result>,
 }

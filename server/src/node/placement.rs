@@ -16,8 +16,8 @@
 //! leader, whose outbound connections still work.
 //!
 //! A *starved* leader, which is kept off the CPU, still sends its heartbeats in time, while its
-//! clients lose their locks. It transfers leadership too, but keeps its rank, because the other
-//! servers may be no better off.
+//! clients lose their locks. It transfers leadership to a voter that is not starved. Starvation
+//! does not lower a server's rank, which would delay its candidacy.
 //!
 //! A leader whose disk hangs keeps leading, and commits through its followers. It could not store
 //! its successor's vote, so it would never learn where to forward requests.
@@ -94,8 +94,8 @@ const STARVED_ROUNDS: u32 = 3;
 /// most of an election timeout.
 const STARVED_STEP_LIMIT: Duration = Duration::from_secs(2);
 
-/// The pause after a starved leader has transferred leadership. It is long, because leadership
-/// keeps moving if all servers are starved, and each transfer interrupts the service.
+/// The pause after a starved leader has transferred leadership. It is long, because the load
+/// may starve whichever server leads, and each transfer interrupts the service.
 const STARVED_AGAIN: Duration = Duration::from_secs(600);
 
 /// Decides when this server stands for election, and when it transfers leadership.
@@ -107,9 +107,10 @@ pub struct Placement<'a> {
     /// When this server last served as the leader or heard from one.
     led_until: Instant,
     next_low_disk_transfer: Instant,
-    /// `None` if this server cannot tell whether it is starved.
-    next_starved_transfer: Option<Instant>,
-    /// In how many consecutive rounds this server has led and been starved.
+    /// Whether this server can tell that it is starved.
+    has_own_thread: bool,
+    next_starved_transfer: Instant,
+    /// In how many consecutive rounds this server has been starved.
     starved_rounds: u32,
     /// The serving term and the last log index in the previous round.
     previous: Option<(ServingTerm, u64)>,
@@ -133,7 +134,8 @@ impl<'a> Placement<'a> {
             election_max,
             led_until: now,
             next_low_disk_transfer: now,
-            next_starved_transfer: has_own_thread.then_some(now),
+            has_own_thread,
+            next_starved_transfer: now,
             starved_rounds: 0,
             previous: None,
             successors,
@@ -159,16 +161,19 @@ impl<'a> Placement<'a> {
         match ranks.own() {
             _ if ranks.disk_is_low() => self.leave_low_disk().await,
             _ if self.is_unreachable() => self.leave_unreachable(previous).await,
-            LeaderRank::Normal if starved_rounds >= STARVED_ROUNDS => self.leave_starved().await,
+            LeaderRank::Normal if starved_rounds >= STARVED_ROUNDS => {
+                self.leave_starved(starved_rounds).await
+            }
             LeaderRank::Normal => {}
             _ if ranks.disk().is_stalled => {}
             rank => self.leave_worse_rank(rank, previous).await,
         }
 
-        if self.may_leave_starved() {
-            if starvation::observe(ROUND).await {
-                self.starved_rounds = starved_rounds.saturating_add(1);
-            }
+        let has_other_voters = self.raft.membership().voters.len() > 1;
+        if self.has_own_thread && has_other_voters && ranks.own() == LeaderRank::Normal {
+            let is_starved = starvation::observe(ROUND).await;
+            ranks.note_starved(is_starved);
+            self.starved_rounds = if is_starved { starved_rounds.saturating_add(1) } else { 0 };
             return;
         }
 
@@ -257,25 +262,29 @@ impl<'a> Placement<'a> {
         self.successors.back_off(target, true);
     }
 
-    fn may_leave_starved(&self) -> bool {
-        self.next_starved_transfer.is_some_and(|next| Instant::now() >= next)
-            && self.raft.ranks().own() == LeaderRank::Normal
-            && self.serving().is_some()
-            && self.raft.membership().voters.len() > 1
-    }
-
     /// Does not wait for a consistently healthy successor: a starved leader's pings often time out,
     /// so it would never see one.
-    async fn leave_starved(&mut self) {
+    async fn leave_starved(&mut self, rounds: u32) {
         let raft = self.raft;
+        if Instant::now() < self.next_starved_transfer || self.serving().is_none() {
+            return;
+        }
+
+        let is_able = |report: RankReport| {
+            report.rank == LeaderRank::Normal && !report.cannot_lead && !report.is_starved
+        };
         let can_lead = |target: &TransferTarget| {
-            let report = raft.ranks().peer(target.id);
-            target.is_connected
-                && report.is_some_and(|it| it.rank == LeaderRank::Normal && !it.cannot_lead)
+            target.is_connected && raft.ranks().peer(target.id).is_some_and(is_able)
         };
         let able = raft.transfer_targets().into_iter().filter(can_lead);
-        let Some(best) = able.max_by_key(|target| target.matched) else { return };
-        let Some(serving) = self.serving() else { return };
+        let Some(best) = able.max_by_key(|target| target.matched) else {
+            if rounds == STARVED_ROUNDS {
+                tracing::warn!(
+                    "the leader is starved of CPU time, and no other voter can take over. Check the servers' CPU limits"
+                );
+            }
+            return;
+        };
 
         tracing::warn!(
             "the leader is starved of CPU time: transferring leadership. Check its CPU limit, and the load on its host"
@@ -283,11 +292,12 @@ impl<'a> Placement<'a> {
         let limit = self.election_max.max(STARVED_STEP_LIMIT);
         self.proposer.hand_over(raft, Some(best.id), limit).await;
 
-        let pause = match self.serving() == Some(serving) {
-            true => self.successors.back_off(best.id, false),
-            false => STARVED_AGAIN,
-        };
-        self.next_starved_transfer = Some(Instant::now() + pause);
+        // After a failed transfer, this server can be elected again.
+        let took_over =
+            raft.leadership().borrow().leader.as_ref().is_some_and(|(id, _)| *id != raft.me());
+        let pause =
+            if took_over { STARVED_AGAIN } else { self.successors.back_off(best.id, false) };
+        self.next_starved_transfer = Instant::now() + pause;
     }
 
     /// Records which eligible voters are healthy in this round, and returns one that has been

@@ -89,6 +89,8 @@ pub struct RankReport {
     /// The follower is shutting down or leaving the cluster. `cannot_lead` does not show this,
     /// because a healthy server also reports `cannot_lead` for about a second after it starts.
     pub is_stopping: bool,
+    /// The follower is kept off the CPU.
+    pub is_starved: bool,
 }
 
 /// This server's rank, and the latest reports of its peers.
@@ -103,6 +105,7 @@ pub struct Ranks {
     stopping: AtomicBool,
     lacks_quorum: AtomicBool,
     cannot_forward: AtomicBool,
+    starved: AtomicBool,
     /// When a leader last sent an append or a heartbeat.
     leader_heard: Mutex<Option<Instant>>,
     /// The latest report of each member that has ever responded to this leader, by server ID.
@@ -170,6 +173,11 @@ impl Ranks {
         self.cannot_forward.load(Ordering::Relaxed)
     }
 
+    /// Records whether this server was kept off the CPU in the last second.
+    pub fn note_starved(&self, is_starved: bool) {
+        self.starved.store(is_starved, Ordering::Relaxed);
+    }
+
     /// Records that a leader's append or heartbeat arrived.
     pub fn note_leader_contact(&self) {
         *lock(&self.leader_heard) = Some(Instant::now());
@@ -198,6 +206,7 @@ impl Ranks {
             stopping,
             cannot_lead: stopping || self.lacks_quorum.load(Ordering::Relaxed),
             cannot_forward: self.cannot_forward(),
+            starved: self.starved.load(Ordering::Relaxed),
             ..AppendReply::default()
         }
     }
@@ -210,6 +219,7 @@ impl Ranks {
             cannot_lead: reply.cannot_lead,
             cannot_forward: reply.cannot_forward,
             is_stopping: reply.stopping,
+            is_starved: reply.starved,
         };
         lock(&self.peers).insert(peer, (report, Instant::now()));
     }
@@ -258,7 +268,8 @@ mod tests {
                 rank: LeaderRank::Normal,
                 cannot_lead: false,
                 cannot_forward: false,
-                is_stopping: false
+                is_stopping: false,
+                is_starved: false
             }),
             "nothing is wrong"
         );

@@ -52,6 +52,27 @@ async fn a_starved_leader_transfers_leadership() {
 }
 
 #[tokio::test]
+async fn a_starved_leader_does_not_choose_a_starved_successor() {
+    let cluster = Processes::start_binary(3, &[], chosen_binary()).await;
+    let leader = cluster.leader().await;
+    let (starved, healthy) = ((leader + 1) % 3, (leader + 2) % 3);
+
+    let quota = PERIOD / 10;
+    let has_no_successor = cluster.until_logged("no other voter can take over");
+    let all = with_quota(&cluster, healthy, quota, has_no_successor);
+    let is_replaced = async || {
+        let status = cluster.status(healthy).await?;
+        (status.leader_name == status.node?.name).then_some(())
+    };
+    let recovery = async {
+        all.await;
+        assert!(!cluster.log(leader).contains("transferring leadership"));
+        eventually("the healthy server leads", is_replaced).await;
+    };
+    with_quota(&cluster, leader, quota, with_quota(&cluster, starved, quota, recovery)).await;
+}
+
+#[tokio::test]
 #[ignore = "saturates the machine: .ci/run overload"]
 async fn no_lock_is_lost_when_the_leader_gets_a_fifth_of_the_cpu_time_that_it_used() {
     let deployment = Deployment::start(chosen_binary()).await;
