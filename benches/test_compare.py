@@ -9,6 +9,7 @@ from unittest import mock
 
 from comparison import catalog, clusters, loads, page, paired, record, regressions, targets
 from comparison.builds import Version
+from comparison.features import report
 from comparison.processes import ROOT, Failure
 
 LOCKS_NOTHING = """
@@ -61,9 +62,9 @@ class Compare(unittest.TestCase):
     def test_a_client_that_starts_on_a_follower_is_compared_with_itself_on_the_leader_and_with_curator(self):
         rates = {("java", "pairs:1"): 100, ("java", "listed:1"): 94, ("curator", "listed:1"): 90}
         rows = [{"system": system, "cell": cell, "figures": {"value": rate, "client_us": 1}} for (system, cell), rate in rates.items()]
-        report, _ = targets.report(record.Medians({"rounds": [rows]}))
-        self.assertIn("| java | listed:1 | java pairs:1 | 94 : 100 = 0.94× | 0.95×: **missed** |", report)
-        self.assertIn("| java | listed:1 | curator | 94 : 90 = 1.04× | 1×: met |", report)
+        text, _ = targets.report(record.Medians({"rounds": [rows]}))
+        self.assertIn("| java | listed:1 | java pairs:1 | 94 : 100 = 0.94× | 0.95×: **missed** |", text)
+        self.assertIn("| java | listed:1 | curator | 94 : 90 = 1.04× | 1×: met |", text)
 
     def test_paired_turns_resolve_a_small_gain_while_the_machine_drifts_twofold(self):
         noise = random.Random(1)
@@ -115,6 +116,14 @@ class Compare(unittest.TestCase):
                 mock.patch("builtins.print"),
             ):
                 self.assertEqual(regressions.run(Path("new"), Path("old"), 1), passes)
+
+    def test_a_feature_that_misses_its_target_is_reported(self):
+        def costs(ms):
+            return {"": {"rust": {"ms": ms, "pair_ms": 1, "commits": 1}}}
+
+        for extend_ms, verdict in ((0.7, "0.75: met"), (42, "0.75: **missed**")):
+            features = {"costs": {"Extend": costs(extend_ms), "Update metadata": {"10 B": costs(0.5)[""]}}}
+            self.assertIn(verdict, report.target_table(features))
 
     def test_the_published_figures_are_those_of_the_recorded_run(self):
         with mock.patch.object(Path, "write_text", autospec=True) as write:

@@ -96,8 +96,8 @@ def library_table(results: Medians) -> str:
     titles: dict[str, str] = {}
     for client, language in CLIENTS.items():
         titles[client] = f"**RaftLock: {language}**"
-        if client == "rust":
-            titles[DROPPED] = "**RaftLock: Rust, dropping the guard**"
+        if client == "rust" and results.values(DROPPED, ONE):
+            titles[DROPPED] = "**RaftLock: Rust,** dropping the guard without waiting for the release"
         titles |= {rival: LIBRARIES[rival][0] for rival in RIVALS.get(client, [])}
     rows = [
         [title, *(result(results, name, cell) for cell in SHARED), spread(results.values(name, ONE, "client_us"), " µs")]
@@ -182,7 +182,6 @@ Pairs per second from one process that is connected to the leader. Each caller h
 {library_table(results)}
 
 {faster_libraries(results)} {ROUND_TRIPS}
-A dropped guard does not wait for its release, whereas every other row does.
 Redlock has no queue, and so no handovers. pottery is limited by its own CPU time, and says little about the speed of Redis.
 
 ### Starting on a follower
