@@ -156,3 +156,34 @@ async fn any_server_accepts_a_revocation_and_all_servers_log_it() {
         }
     }
 }
+
+/// Each read has its own connection. The relay holds back all reads until half of them have
+/// started, which never happens if they take turns.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_bulk_revocation_reads_shared_locks_concurrently() {
+    const LOCKS: usize = 32;
+    let server = Server::start();
+    let client = raftlock::Client::connect(server.address.as_str()).await.expect("it serves");
+    let readers = (0..2 * LOCKS).map(|at| client.lock(format!("k{}", at / 2)).shared().acquire());
+    let _guards = futures_util::future::try_join_all(readers).await.expect("granted");
+
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let (relay, address) = (listener.local_addr().expect("bound"), server.address.clone());
+    tokio::spawn(async move {
+        let accepted = tokio::sync::watch::Sender::new(0);
+        while let Ok((mut caller, _)) = listener.accept().await {
+            accepted.send_modify(|count| *count += 1);
+            let is_listing = *accepted.borrow() == 1;
+            let (mut accepted, address) = (accepted.subscribe(), address.clone());
+            tokio::spawn(async move {
+                let _ = accepted.wait_for(|count| is_listing || *count > LOCKS / 2).await;
+                let mut server = tokio::net::TcpStream::connect(address).await?;
+                tokio::io::copy_bidirectional(&mut caller, &mut server).await
+            });
+        }
+    });
+
+    let revoke = raftlock(["revoke", "--prefix=k", "--yes", &format!("--endpoints={relay}")]);
+    let revoked = finish(revoke).exits(0).stdout;
+    assert!(revoked.starts_with(&format!("revoked {} ", 2 * LOCKS)), "{revoked}");
+}
