@@ -84,7 +84,7 @@ async fn a_script_that_cannot_renew_all_its_locks_releases_the_rest() {
     for key in ["job", "task"] {
         assert_eq!(rig.ann(&["SET", key, "1", "NX", "EX", "600"]).await, Reply::Okay);
     }
-    let mut trap = rig.interceptor.trap("Renew");
+    let mut trap = rig.interceptor.trap("Batch");
     send(&mut rig.ann, &[&["EVAL", RENEW_OR_RELEASE, "2", "job", "task"]]).await;
     let mut renewal = trap.next().await;
     assert_eq!(rig.bob(&["DEL", "task"]).await, Reply::Integer(1));
