@@ -79,10 +79,10 @@ pub(crate) fn yield_thread(limit: Duration) -> bool {
     offered.elapsed() <= limit
 }
 
-/// Returns the CPU time that the calling thread has used, or `None` if the system does not tell.
-pub(crate) fn thread_cpu_time() -> Option<Duration> {
+/// Returns the CPU time that this process has used, or `None` if the system does not tell.
+pub(crate) fn process_cpu_time() -> Option<Duration> {
     #[cfg(unix)]
-    return rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().ok();
+    return rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime).try_into().ok();
     #[cfg(not(unix))]
     None
 }
