@@ -109,8 +109,8 @@ pub struct Environment {
     /// The state machine versions under which the server serves. It reports the newest to its peers.
     #[doc(hidden)]
     pub rules: RangeInclusive<u32>,
-    /// Whether the server runs on one thread that nothing else blocks. Only then can it tell that
-    /// it is starved of CPU time.
+    /// Whether the server has its own process, and a thread that nothing else blocks. Only then can
+    /// it tell that it is starved of CPU time.
     #[doc(hidden)]
     pub has_own_thread: bool,
 }

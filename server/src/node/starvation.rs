@@ -1,9 +1,9 @@
 //! Detects that Raft's thread is kept off the CPU, for example by a container's CPU quota.
 //!
 //! A timer fires late either because the server is busy, or because it cannot run. The lateness
-//! minus the process's CPU time counts only the latter, so a server that is merely overloaded is not
-//! starved, even if its connection threads displace Raft's. A blocking call on that thread looks
-//! like starvation too, so this works only if no application shares the process.
+//! minus the process's CPU time counts only the latter, so a server that is merely overloaded is
+//! not starved, even if its connection threads displace Raft's. A blocking call on that thread
+//! looks like starvation too, so this works only if no application shares the process.
 
 use std::time::Duration;
 
