@@ -111,10 +111,3 @@ def read_line(process: subprocess.Popen[str]) -> str:
     if line := process.stdout.readline():
         return str(line)
     raise Failure(f"{process.args!r} exited with status {process.wait()}")
-
-
-def lookup(table: Mapping[str, str], key: str) -> str:
-    """Translates an option or a kind of job."""
-    if key not in table:
-        raise NotImplementedError
-    return table[key]

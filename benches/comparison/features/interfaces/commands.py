@@ -9,7 +9,7 @@ from typing import Self
 from ...builds import Command
 from ...processes import HOST, Failure
 from ..stages import RaftLockStage, Stage
-from . import KEEP_MS, Held, Interface, Options, lookup, read_line, running
+from . import KEEP_MS, Held, Interface, Options, read_line, running
 
 FLAGS = {
     "ttl": "--ttl={}ms",
@@ -35,11 +35,8 @@ class CommandLine(Interface):
             raise Failure(f"{arguments[0]} exited with status {done.returncode}: {done.stderr}")
         return done
 
-    def start(self, *arguments: str) -> subprocess.Popen[str]:
-        return self.enter_context(running([*self.program, *arguments], self.environment))
-
     def start_all(self, count: int, *arguments: str) -> Callable[[], None]:
-        processes = [self.start(*arguments) for _ in range(count)]
+        processes = [self.enter_context(running([*self.program, *arguments], self.environment)) for _ in range(count)]
 
         def drain() -> None:
             for process in processes:
@@ -142,4 +139,6 @@ class Etcdctl(CommandLine):
 
 
 def flags(options: Options) -> list[str]:
-    return [lookup(FLAGS, option).format(str(value).replace(":", "=")) for option, value in options.items()]
+    if options.keys() - FLAGS.keys():
+        raise NotImplementedError
+    return [FLAGS[option].format(str(value).replace(":", "=")) for option, value in options.items()]
