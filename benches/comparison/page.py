@@ -86,7 +86,7 @@ Acquire/release pairs per second, on three servers that fsync each change and sh
 
 {table(["Language", "Other library", *(COLUMNS[cell] for cell in SHARED)], rows)}
 
-{faster_libraries(results)}
+{faster_libraries(results)} A handover passes one lock among 64 waiters.
 A pair takes {latency} ms. Grants pause for {failover} ms if the leader is killed, and for [up to 2 s](docs/operations/networking.md#failover) if its machine is lost.
 The [full results](benches/RESULTS.md) have the method, Python, Redis and every feature. To measure your own machine, run `cargo bench`.
 """
@@ -219,7 +219,7 @@ One thread runs Raft, however many cores a server has. From that thread's CPU ti
 ## Features
 
 Each cell has an operation's time as a multiple of that interface's plain pair, and in parentheses its commits. A slash separates two inputs, and a dash means
-that the interface lacks the feature. A pair on the command line is `raftlock run NAME -- true`.
+that the interface lacks the feature, or that the benchmark does not measure it there. A pair on the command line is `raftlock run NAME -- true`.
 
 {report.cost_table(features)}
 
