@@ -96,7 +96,7 @@ def library_table(results: Medians) -> str:
     titles: dict[str, str] = {}
     for client, language in CLIENTS.items():
         titles[client] = f"**RaftLock: {language}**"
-        if client == "rust" and results.values(DROPPED, ONE):
+        if client == "rust":
             titles[DROPPED] = "**RaftLock: Rust,** dropping the guard without waiting for the release"
         titles |= {rival: LIBRARIES[rival][0] for rival in RIVALS.get(client, [])}
     rows = [
@@ -183,6 +183,7 @@ Pairs per second from one process that is connected to the leader. Each caller h
 
 {faster_libraries(results)} {ROUND_TRIPS}
 Redlock has no queue, and so no handovers. pottery is limited by its own CPU time, and says little about the speed of Redis.
+A dropped guard's release usually shares a commit with the caller's next acquire. In all other rows, the caller waits for each release.
 
 ### Starting on a follower
 
@@ -242,7 +243,7 @@ A pair waits for two consecutive fsyncs. `raftlock bench floor` measures your ow
 
 {operations_table(results)}
 
-The p99 with one caller [mostly measures our virtual machines](profile.md#tail-latency), which stall every 100 ms while they write to disk.
+On a virtual machine that [stalls periodically](profile.md#tail-latency), the p99 with one caller can be several times higher.
 
 ## Method
 
