@@ -225,6 +225,7 @@ pub fn provider() -> io::Result<Arc<CryptoProvider>> {
     #[cfg(feature = "aws-lc-rs")]
     return Ok(Arc::new(tokio_rustls::rustls::crypto::aws_lc_rs::default_provider()));
     #[cfg(all(feature = "ring", not(feature = "aws-lc-rs")))]
+    #[allow(deprecated, reason = "the application has chosen ring")]
     return Ok(Arc::new(tokio_rustls::rustls::crypto::ring::default_provider()));
     #[cfg(not(any(feature = "aws-lc-rs", feature = "ring")))]
     Err(io::Error::other(
