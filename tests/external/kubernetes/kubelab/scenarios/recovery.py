@@ -32,8 +32,9 @@ def from_quorum_loss(lab: Lab) -> None:
     lab.check_lock()
 
     lab.step("stop all servers, and read one's state with the documented pod")
-    lab.in_pod("lock", "finished")
-    lab.in_pod("unlock", "finished", "--keep=1h")
+    # Each exec has its own session, so the two commands need an explicit ID.
+    lab.in_pod("lock", "finished", "--id=job")
+    lab.in_pod("unlock", "finished", "--id=job", "--keep=1h")
     run(*lab.documented("kubectl -n locks scale"))
     run(*lab.documented("kubectl -n locks wait --for=delete"))
     (pod,) = re.findall(r"(?s)<<'END'\n(.*?) *END\n", MANUAL)
