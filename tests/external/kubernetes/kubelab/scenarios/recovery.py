@@ -32,7 +32,7 @@ def from_quorum_loss(lab: Lab) -> None:
     lab.check_lock()
 
     lab.step("stop all servers, and read one's state with the documented pod")
-    # Each exec has its own session, so the two commands need an explicit ID.
+    # Without --id, the CLI does not let one exec release a lock that another has acquired.
     lab.in_pod("lock", "finished", "--id=job")
     lab.in_pod("unlock", "finished", "--id=job", "--keep=1h")
     run(*lab.documented("kubectl -n locks scale"))
