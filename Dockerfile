@@ -2,7 +2,7 @@
 #   docker build -t raftlock .
 #   docker run -p 127.0.0.1:50051:50051 raftlock
 
-FROM rust:1.95-slim-bookworm AS build
+FROM rust:1.100-slim-bookworm AS build
 WORKDIR /src
 COPY . .
 # deploy/release sets this to its profile-optimized binary, which then replaces the build.

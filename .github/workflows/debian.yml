@@ -20,7 +20,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     container:
-      image: rust:1.95-slim-bookworm
+      image: rust:1.100-slim-bookworm
       # Stages create network namespaces and containers, and keep their servers' data in memory. Some check that orphans are reaped.
       options: --privileged --init --shm-size 2g --ulimit nofile=65536 --volume /var/lib/docker
     steps:
