@@ -11,7 +11,7 @@
 //!
 //! ```sh
 //! cargo add --git $GIT --rev $COMMIT raftlock    # the repository's URL, and a commit hash
-//! cargo add anyhow chrono croner@4 tokio --features tokio/full
+//! cargo add anyhow chrono croner@5 tokio --features tokio/full
 //! sed -i.bak '/scheduler_demo/d' src/main.rs     # deletes the demo's lines
 //! ```
 
