@@ -3,7 +3,7 @@ module redsync-driver
 go 1.25.0
 
 require (
-	github.com/go-redis/redis/v8 v8.11.5
+	github.com/go-redis/redis/v8 v8.11.5 // Tested beside v9, because redsync supports both.
 	github.com/go-redsync/redsync/v4 v4.17.0
 	github.com/redis/go-redis/v9 v9.21.0
 )
