@@ -15,7 +15,7 @@ async fn client_of(endpoints: &str) -> Client {
 /// Keeps acquiring and releasing locks, with some held at any time, until the future is dropped.
 async fn change_locks(client: Client, first: usize) {
     let mut held = BTreeMap::new();
-    for round in first.. {
+    for round in first..=usize::MAX {
         let at = round % LOCKS;
         match held.remove(&at) {
             Some(guard) => drop(guard),
@@ -74,10 +74,10 @@ async fn watchers_on_all_servers_converge_on_the_state_of_the_lock_table() {
     let mut watchers = tokio::task::JoinSet::new();
     let (tables, table) = tokio::sync::watch::channel(None::<Tokens>);
     let mut idle = client_of(&all).await.watch_all("k");
-    for at in 0..3 {
+    for config in &cluster.configs {
         // Each client has only this server as its endpoint, so it reconnects when the
         // server restarts.
-        let client = client_of(&cluster.configs[at].listen).await;
+        let client = client_of(&config.listen).await;
         let mut table = table.clone();
         watchers.spawn(async move {
             let (mut watch, mut seen) = (client.watch_all("k"), Seen::default());

@@ -275,7 +275,7 @@ impl Deadline {
     /// is already marked as expired.
     fn set(&self, at: Option<BootTime>) -> bool {
         let moved = |old| (old != EXPIRED).then_some(at.map_or(NEVER, BootTime::nanos));
-        self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, moved).is_ok()
+        self.0.try_update(Ordering::AcqRel, Ordering::Acquire, moved).is_ok()
     }
 
     fn end(&self) {

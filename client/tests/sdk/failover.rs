@@ -787,7 +787,7 @@ async fn streams_that_close_right_after_a_resume_cause_no_busy_loop() {
         let (net, mut a, mut b, client, mut stream) = two().await;
         let guard = stream.grant(&client, "k", s(60.0), 5).await;
         let held: &[(u64, u64)] = if is_held { &[(1, 5)] } else { &[] };
-        let guard = Some(guard).filter(|_| is_held);
+        let guard = is_held.then_some(guard);
         if !is_held {
             assert_eq!(stream.release().await.token, 5);
             stream.finished(1, 1).await;

@@ -37,7 +37,7 @@ pub async fn run(ranks: &Ranks, store: &Store, clock: &dyn Clock, config: &Confi
 }
 
 async fn probe(ranks: &Ranks, store: &Store, stall_limit: Duration) {
-    for number in 0.. {
+    for number in 0..=u64::MAX {
         sleep(PROBE_EVERY).await;
         let began = Instant::now();
         ranks.disk().probe_began = Some(began);

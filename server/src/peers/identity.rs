@@ -380,12 +380,12 @@ fn boot_of(envelope: &Envelope) -> Boot {
 }
 
 fn boots_from_bytes(bytes: &[u8]) -> Boots {
-    let number = |bytes: &[u8]| u64::from_be_bytes(bytes.try_into().expect("8 bytes"));
-    let rows = bytes.chunks_exact(24);
-    rows.map(|row| {
-        (number(&row[..8]), Boot { count: number(&row[8..16]), nonce: number(&row[16..]) })
-    })
-    .collect()
+    let (numbers, _) = bytes.as_chunks();
+    let (rows, _) = numbers.as_chunks();
+    rows.iter()
+        .map(|row| row.map(u64::from_be_bytes))
+        .map(|[sender, count, nonce]| (sender, Boot { count, nonce }))
+        .collect()
 }
 
 fn boots_to_bytes(boots: &Boots) -> Bytes {

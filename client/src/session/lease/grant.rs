@@ -154,7 +154,7 @@ impl GuardCell {
     ) -> (HoldState, HoldEffects) {
         let mut hold = HoldState::default();
         let mut effects = HoldEffects::default();
-        let _ = self.hold.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |bits| {
+        let _ = self.hold.try_update(Ordering::SeqCst, Ordering::SeqCst, |bits| {
             hold = HoldState::unpack(bits);
             effects = hold.apply(event);
             Some(hold.pack())

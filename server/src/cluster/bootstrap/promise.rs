@@ -104,8 +104,8 @@ impl Bootstrap {
         store: Store,
     ) -> Result<Arc<Bootstrap>, prost::DecodeError> {
         let abandoned = store.value(ABANDONED).unwrap_or_default();
-        let abandoned: Vec<Bytes> =
-            abandoned.chunks_exact(16).map(Bytes::copy_from_slice).collect();
+        let (ids, _) = abandoned.as_chunks::<16>();
+        let abandoned: Vec<Bytes> = ids.iter().map(|id| Bytes::copy_from_slice(id)).collect();
         let promise = Proposal::decode(store.value(PROMISE).unwrap_or_default())?;
         let is_active = !promise.cluster_id.is_empty() && !abandoned.contains(&promise.cluster_id);
         let promise = is_active.then_some(promise);

@@ -47,6 +47,6 @@ pub async fn note(
 
 fn noted(store: &Store) -> Vec<u64> {
     let bytes = store.value(REMOVED_MEMBERS).unwrap_or_default();
-    let ids = bytes.chunks_exact(8);
-    ids.map(|id| u64::from_be_bytes(id.try_into().expect("8 bytes"))).collect()
+    let (ids, _) = bytes.as_chunks();
+    ids.iter().copied().map(u64::from_be_bytes).collect()
 }

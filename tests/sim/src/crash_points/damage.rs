@@ -131,8 +131,8 @@ fn corrupt(file: &mut Vec<u8>, rng: &mut SplitMix) -> (&'static str, Range<usize
 
 /// The bytes of a WAL's last three commits.
 fn last_three_commits(wal: &[u8]) -> Range<usize> {
-    let frames = wal.get(WAL_HEADER_BYTES..).unwrap_or_default().chunks_exact(FRAME_BYTES);
-    let current = frames.take_while(|frame| frame[8..16] == wal[16..24]).zip(1..);
+    let (frames, _) = wal.get(WAL_HEADER_BYTES..).unwrap_or_default().as_chunks::<FRAME_BYTES>();
+    let current = frames.iter().take_while(|frame| frame[8..16] == wal[16..24]).zip(1..);
     let commits = current.filter(|(frame, _)| frame[4..8] != [0; 4]).map(|(_, frames)| frames);
     let ends = Vec::from_iter(
         [0].into_iter().chain(commits).map(|frames| WAL_HEADER_BYTES + frames * FRAME_BYTES),
