@@ -9,6 +9,7 @@ pub(crate) mod work;
 use std::fmt;
 use std::future::Future;
 use std::future::poll_fn;
+use std::mem::DropGuard;
 use std::pin::pin;
 use std::sync::{Arc, Once, OnceLock};
 use std::task::Poll;
@@ -352,9 +353,11 @@ impl LockGuard {
         &self,
         work: impl AsyncFnOnce(&LockGuard) -> T,
     ) -> Result<T, Error> {
-        let canceled = CancelOnDrop(&self.cell);
+        let canceled = DropGuard::new((), |()| {
+            self.cell.apply(HoldEvent::CallbackCanceled);
+        });
         let output = self.run(async { work(self).await }).await;
-        std::mem::forget(canceled);
+        DropGuard::dismiss(canceled);
         output
     }
 
@@ -675,14 +678,6 @@ impl LockGuard {
 fn check_renewable(cell: &GuardCell) -> Result<(), Error> {
     cell.check()?;
     if cell.revocation().is_some() { Err(LostReason::Revoked.into()) } else { Ok(()) }
-}
-
-struct CancelOnDrop<'a>(&'a GuardCell);
-
-impl Drop for CancelOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.apply(HoldEvent::CallbackCanceled);
-    }
 }
 
 impl Drop for LockGuard {

@@ -7,6 +7,7 @@
 
 use std::fmt;
 use std::io;
+use std::mem::DropGuard;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -182,6 +183,13 @@ impl NodeTls {
         })
     }
 
+    fn count_handshake(&self, callers: Callers, outcome: &str) {
+        let counts = RESULTS.iter().zip(&self.handshakes[callers as usize]);
+        for (_, count) in counts.filter(|(result, _)| **result == outcome) {
+            count.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
     async fn dial(&self, net: &dyn Net, address: &str) -> io::Result<Connection> {
         let config = self.directory.in_use().dial.clone();
         let connection = net.dial(address).await?;
@@ -301,22 +309,6 @@ fn reloader(path: &Path, directory: Arc<TlsDirectory<NodeTlsConfigs>>) -> Arc<Re
             _ => FileState::Valid,
         }
     })
-}
-
-/// Counts a handshake on drop, whether it completed or timed out.
-struct CountedHandshake {
-    tls: Arc<NodeTls>,
-    callers: Callers,
-    result: &'static str,
-}
-
-impl Drop for CountedHandshake {
-    fn drop(&mut self) {
-        let counts = RESULTS.iter().zip(&self.tls.handshakes[self.callers as usize]);
-        for (_, count) in counts.filter(|(result, _)| **result == self.result) {
-            count.fetch_add(1, Ordering::Relaxed);
-        }
-    }
 }
 
 /// Classifies a handshake as one of the [`RESULTS`].
@@ -447,7 +439,9 @@ impl Listen for TlsPort {
             let accepted = futures_util::future::lazy(|_| queued.start()).and_then(|()| accepted);
 
             let handshake = async move {
-                let mut counted = CountedHandshake { tls: tls.clone(), callers, result: "broken" };
+                // A handshake that times out is dropped, and must be counted too.
+                let mut outcome =
+                    DropGuard::new("broken", |outcome| tls.count_handshake(callers, outcome));
                 let threads = match callers {
                     Callers::Clients => Some(&tls.for_clients),
                     Callers::Anybody => Some(&tls.for_probes),
@@ -461,14 +455,14 @@ impl Listen for TlsPort {
                     }
                     None => accepted.await,
                 };
-                counted.result = result(&accepted, &from);
+                *outcome = result(&accepted, &from);
 
                 accepted.map_err(|error| {
                     let error = tls::in_words(error);
                     let address = from.address.map(tracing::field::display);
                     // Warn only about certificate problems. The other failures are TCP health
                     // checks and broken connections.
-                    if ["certificate", "refused"].contains(&counted.result)
+                    if ["certificate", "refused"].contains(&*outcome)
                         && let Some(left_out) = tls.rejection_log.pass()
                     {
                         let names = presented.map(|names| names.join(", "));
