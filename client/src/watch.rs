@@ -5,7 +5,6 @@
 //! already seen.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
-use std::convert::Infallible;
 use std::fmt;
 use std::future::poll_fn;
 use std::hash::{BuildHasher, RandomState};
@@ -47,7 +46,7 @@ pub struct Watch {
     states: mpsc::Receiver<WatchedStates>,
     /// Receives the error that terminates the watch, which is then stored in `error`. Dropping it
     /// cancels the watch.
-    end: Option<Response<Infallible>>,
+    end: Option<Response<!>>,
     error: Error,
     /// Whether the `Stream` implementation has already yielded the error.
     has_failed: bool,

@@ -12,7 +12,6 @@ mod pool;
 mod search;
 mod task;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -43,7 +42,7 @@ pub(crate) enum ReaderCall {
     Watch { what: What, states: mpsc::Sender<WatchedStates>, end: WatchEnd },
 }
 
-type WatchEnd = oneshot::Sender<Result<Infallible, Error>>;
+type WatchEnd = oneshot::Sender<Result<!, Error>>;
 
 /// Dropping the reader ends all of its calls, and closes its connections.
 pub(crate) struct Reader {
@@ -176,7 +175,7 @@ impl Watch<'_> {
         }
     }
 
-    async fn forward_states(&mut self, connection: &Connection) -> Result<Infallible, CallFailure> {
+    async fn forward_states(&mut self, connection: &Connection) -> Result<!, CallFailure> {
         let what = self.what.clone();
         let mut stream = WatchStream::open(&connection.conn, &connection.cluster, what).await?;
         connection.on_served();

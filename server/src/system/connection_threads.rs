@@ -6,7 +6,6 @@
 //! without connection threads serves its clients on Raft's runtime.
 
 use std::cell::RefCell;
-use std::convert::Infallible;
 use std::io;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
@@ -49,9 +48,9 @@ pub struct ConnectionThreads(Vec<ConnectionThread>);
 struct ConnectionThread {
     runtime: Handle,
     /// The thread exits when this is dropped.
-    stop: oneshot::Sender<Infallible>,
+    stop: oneshot::Sender<!>,
     /// Disconnects when the thread has dropped its tasks. The mutex only makes it `Sync`.
-    exited: Mutex<mpsc::Receiver<Infallible>>,
+    exited: Mutex<mpsc::Receiver<!>>,
 }
 
 impl ConnectionThreads {
@@ -114,7 +113,7 @@ impl ConnectionThread {
     }
 }
 
-async fn run(stopped: oneshot::Receiver<Infallible>) {
+async fn run(stopped: oneshot::Receiver<!>) {
     let began = Arc::new(Notify::new());
     DEFERRED.set(Some(DeferredNotification { pending: None, began: began.clone() }));
 

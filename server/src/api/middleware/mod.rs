@@ -17,7 +17,6 @@ mod lane;
 pub mod pacing;
 pub mod single_server;
 
-use std::convert::Infallible;
 use std::task::{Context, Poll};
 
 use futures_util::future::{BoxFuture, Either};
@@ -27,7 +26,7 @@ use tower::{Layer, Service};
 
 /// The service that a step wraps: any further steps, and then the gRPC services.
 pub trait Inner:
-    Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send + 'static>
+    Service<Request<Body>, Response = Response<Body>, Error = !, Future: Send + 'static>
     + Clone
     + Send
     + 'static
@@ -35,19 +34,15 @@ pub trait Inner:
 }
 
 impl<S> Inner for S where
-    S: Service<
-            Request<Body>,
-            Response = Response<Body>,
-            Error = Infallible,
-            Future: Send + 'static,
-        > + Clone
+    S: Service<Request<Body>, Response = Response<Body>, Error = !, Future: Send + 'static>
+        + Clone
         + Send
         + 'static
 {
 }
 
 /// A future response, from either the step itself (`Left`) or the inner service (`Right`).
-pub type StepFuture<F> = Either<BoxFuture<'static, Result<Response<Body>, Infallible>>, F>;
+pub type StepFuture<F> = Either<BoxFuture<'static, Result<Response<Body>, !>>, F>;
 
 /// One piece of middleware. [`Around`] turns it into a tower [`Layer`].
 pub trait Step: Clone {
@@ -76,10 +71,10 @@ pub struct Surrounded<S, T> {
 
 impl<S: Inner, T: Step> Service<Request<Body>> for Surrounded<S, T> {
     type Response = Response<Body>;
-    type Error = Infallible;
+    type Error = !;
     type Future = StepFuture<S::Future>;
 
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), !>> {
         self.inner.poll_ready(cx)
     }
 

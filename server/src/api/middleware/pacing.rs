@@ -15,7 +15,6 @@
 //! where polls take no time.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -180,8 +179,8 @@ impl PacedCall {
 
     async fn respond(
         self: Arc<Self>,
-        response: impl Future<Output = Result<Response<Body>, Infallible>>,
-    ) -> Result<Response<Body>, Infallible> {
+        response: impl Future<Output = Result<Response<Body>, !>>,
+    ) -> Result<Response<Body>, !> {
         let mut paced = self.task();
         let response = paced.run(pin!(response)).await?;
         Ok(response.map(|body| Body::new(PacedBody { body, paced })))

@@ -5,7 +5,6 @@
 //! RESOURCE_EXHAUSTED, not OUT_OF_RANGE. Invalid protobuf or invalid UTF-8 gets INVALID_ARGUMENT,
 //! not INTERNAL.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -138,7 +137,7 @@ pub async fn run_http<A>(
     A: Future<Output = Response<String>> + Send + 'static,
 {
     let pages = tower::service_fn(move |request: Request<Body>| {
-        handler(request.into_parts().0).map(|response| Ok::<_, Infallible>(response.map(Body::new)))
+        handler(request.into_parts().0).map(|response| Ok::<_, !>(response.map(Body::new)))
     });
 
     let server = Arc::new(builder(HTTP_STREAMS));

@@ -16,7 +16,6 @@ mod api;
 mod lock_history;
 mod quotas;
 
-use std::convert::Infallible;
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
@@ -167,10 +166,7 @@ struct DashboardServer<'a> {
 }
 
 impl DashboardServer<'_> {
-    async fn handle(
-        &self,
-        request: Request<Incoming>,
-    ) -> Result<Response<Full<Bytes>>, Infallible> {
+    async fn handle(&self, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, !> {
         let (status, content_type, body) = match *request.method() {
             Method::GET if is_loopback_host(request.headers()) => {
                 file(request.uri().path(), self.addition.as_ref())
