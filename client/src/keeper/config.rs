@@ -113,7 +113,7 @@ pub fn address(endpoint: &str, tls: bool) -> Result<String, Error> {
         _ => return Err(wrong("is invalid")),
     }
 
-    let address = address.strip_suffix('/').unwrap_or(address);
+    let address = address.trim_suffix('/');
     let authority: http::uri::Authority = address.parse().map_err(|_| wrong("is invalid"))?;
     if authority.host().is_empty() {
         return Err(wrong("is invalid"));

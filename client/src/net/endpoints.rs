@@ -289,7 +289,7 @@ impl EndpointRotation {
     /// Makes the hinted leader the next endpoint to try, unless it was already tried in this round.
     /// Without that exception, two servers that point to each other would be retried forever.
     fn note_leader(&mut self, leader: &str, avoid: Option<&str>) {
-        let leader = leader.strip_prefix("http://").unwrap_or(leader);
+        let leader = leader.trim_prefix("http://");
         if leader.is_empty() {
             return;
         }

@@ -49,7 +49,7 @@ fn until_operator(call: &str) -> &str {
             (None, '"' | '\'') => quote = Some(c),
             (None, '(') => depth += 1,
             (None, ')') if depth > 0 => depth -= 1,
-            (None, '>') => return call[..at].strip_suffix(" 2").unwrap_or(&call[..at]),
+            (None, '>') => return call[..at].trim_suffix(" 2"),
             (None, '|' | ';' | '&' | ')' | '<' | '#') => return &call[..at],
             _ => {}
         }

@@ -32,7 +32,7 @@ fn aligned(pem: &[u8]) -> Vec<u8> {
         while !rest.is_empty() {
             let (line, after) = rest.split_at(after_end_marker(rest).unwrap_or(rest.len()));
             let line = line.trim_ascii();
-            aligned.extend(line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line).trim_ascii());
+            aligned.extend(line.trim_prefix(BYTE_ORDER_MARK).trim_ascii());
             aligned.push(b'\n');
             rest = after;
         }

@@ -77,7 +77,7 @@ pub fn execute(args: Args) -> Result<(), Failure> {
         names.iter().try_for_each(|name| check(flag, name))?;
     }
     for name in &args.also {
-        check("--also", name.strip_prefix("*.").unwrap_or(name))?;
+        check("--also", name.trim_prefix("*."))?;
     }
     if let Some(name) = args.node.iter().find(|server| args.client.contains(server)) {
         return Err(Failure::Usage(format!(

@@ -536,7 +536,7 @@ fn format_utc(unix_ms: i64) -> String {
 
     let now = UNIX_EPOCH + Duration::from_millis(print::unix_ms().unsigned_abs());
     let today = humantime::format_rfc3339_seconds(now).to_string();
-    text.strip_prefix(&format!("{} ", &today[..10])).unwrap_or(text).to_owned()
+    text.trim_prefix(&format!("{} ", &today[..10])).to_owned()
 }
 
 #[cfg(test)]
