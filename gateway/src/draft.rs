@@ -134,7 +134,7 @@ impl Draft {
         names.retain(|name| !self.snapshot.contains_key(name));
         names.sort();
         names.dedup();
-        if names.is_empty() { Ok(()) } else { Err(Stop::NeedsLocks(names)) }
+        names.is_empty().ok_or(Stop::NeedsLocks(names))
     }
 
     pub fn has_used(&self, key: &[u8]) -> Result<bool, Rejection> {
@@ -254,12 +254,9 @@ impl Key {
 }
 
 pub fn check_key_count(count: usize) -> Result<(), Rejection> {
-    match count <= NAMES_MAX {
-        true => Ok(()),
-        false => {
-            Err(Rejection::Refused(format!("a command or script may use at most {NAMES_MAX} keys")))
-        }
-    }
+    (count <= NAMES_MAX).ok_or_else(|| {
+        Rejection::Refused(format!("a command or script may use at most {NAMES_MAX} keys"))
+    })
 }
 
 fn lease(

@@ -136,7 +136,7 @@ fn is_forbidden(c: char) -> bool {
 
 /// Fails with the message from `text` unless `is_valid` is true.
 fn check(is_valid: bool, text: impl FnOnce() -> String) -> Result<(), Error> {
-    if is_valid { Ok(()) } else { Err(Error::InvalidArgument(text())) }
+    is_valid.ok_or_else(|| Error::InvalidArgument(text()))
 }
 
 #[cfg(test)]

@@ -99,13 +99,9 @@ impl Principal {
     /// Returns a denial of `action` unless `is_permitted`. Any client-supplied text in `action`
     /// must be truncated with [`bounded`].
     fn check(&self, is_permitted: bool, action: impl fmt::Display) -> Result<(), AccessDenied> {
-        match is_permitted {
-            true => Ok(()),
-            false => Err(AccessDenied::Denied(format!(
-                "{} does not have permission to {action}",
-                self.name
-            ))),
-        }
+        is_permitted.ok_or_else(|| {
+            AccessDenied::Denied(format!("{} does not have permission to {action}", self.name))
+        })
     }
 
     /// Checks a permission for one lock name. `action` is the verb for the error message.

@@ -123,12 +123,10 @@ pub(super) fn quick_check(
     scope: &str,
 ) -> Result<(), StoreError> {
     let health = pragma(db, file, &format!("PRAGMA quick_check({scope})"))?;
-    match health == [[Value::Text("ok".to_owned())]] {
-        true => Ok(()),
-        false => {
-            Err(StoreError::bad_file(file, format!("quick_check returned {:?}", health.first())))
-        }
-    }
+    let is_intact = health == [[Value::Text("ok".to_owned())]];
+    is_intact.ok_or_else(|| {
+        StoreError::bad_file(file, format!("quick_check returned {:?}", health.first()))
+    })
 }
 
 /// Steps a statement to completion, because some errors appear only at the last step, and returns

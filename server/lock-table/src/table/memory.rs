@@ -109,6 +109,6 @@ impl LockTable {
     /// limit too.
     pub(crate) fn check_memory(&self) -> Result<(), Rejection> {
         let max = self.limits().table_bytes_max;
-        if self.memory_bytes() < max { Ok(()) } else { Err(Rejection::TableFull { max }) }
+        (self.memory_bytes() < max).ok_or(Rejection::TableFull { max })
     }
 }

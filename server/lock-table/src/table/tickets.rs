@@ -382,10 +382,8 @@ impl LockTable {
 
     fn check_window(&self, info: SessionInfo, ticket: Ticket) -> Result<(), Rejection> {
         let window = self.limits().ticket_window;
-        match ticket.get().saturating_sub(info.acked.get()) < window {
-            true => Ok(()),
-            false => Err(Rejection::TicketGap { window }),
-        }
+        let gap = ticket.get().saturating_sub(info.acked.get());
+        (gap < window).ok_or(Rejection::TicketGap { window })
     }
 
     /// Removes a stream session's request, and records its ticket as finished.

@@ -92,9 +92,6 @@ impl LockTable {
     pub(super) fn check_waited_for(&self) -> Result<(), String> {
         let mut is = WaitedFor::default();
         self.locks.iter().for_each(|(name, lock)| is.changed(name, 0, lock.queue().len()));
-        match is == self.waited_for {
-            true => Ok(()),
-            false => Err("the index of locks with waiters is wrong".to_owned()),
-        }
+        (is == self.waited_for).ok_or_else(|| "the index of locks with waiters is wrong".to_owned())
     }
 }

@@ -61,7 +61,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
             lock.resource_id
         ))
     };
-    if is_held { Ok(()) } else { Err(not_held()) }
+    is_held.ok_or_else(not_held)
 }
 
 /// Requests the holders and waiters to display: up to 1,000 of each. No decision may depend

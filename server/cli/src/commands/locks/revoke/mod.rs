@@ -144,10 +144,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
             )),
         }?;
     }
-    match response.success {
-        true => Ok(()),
-        false => Err(Failure::NotAcquired(format!("{name}: {}", response.message))),
-    }
+    response.success.ok_or_else(|| Failure::NotAcquired(format!("{name}: {}", response.message)))
 }
 
 /// The single holder of a lock, or `None` if the lock is free. Fails if there are several holders.
