@@ -260,7 +260,7 @@ impl fmt::Display for WaitTimeout {
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let cluster = raftlock_testing::Cluster::start(1).await;
 /// # let client = cluster.connect().await;
-/// client.lock("report").metadata("file", "a.pdf").await?.finish(Duration::from_secs(3600)).await?;
+/// client.lock("report").metadata("file", "a.pdf").await?.finish(Duration::from_hours(1)).await?;
 /// let error = client.lock("report").await.unwrap_err();
 /// assert!(matches!(error, raftlock::Error::Done(done) if done.metadata.contains_key("file")));
 /// # Ok(()) }

@@ -390,7 +390,7 @@ impl LockGuard {
     /// # let cluster = raftlock_testing::Cluster::start(1).await;
     /// # let client = cluster.connect().await;
     /// let guard = client.lock("import").ttl(Duration::from_secs(60)).auto_renew(false).await?;
-    /// guard.extend(Duration::from_secs(600)).await?;
+    /// guard.extend(Duration::from_mins(10)).await?;
     /// assert!(guard.remaining() > Duration::from_secs(60));
     /// # Ok(()) }
     /// ```
@@ -497,7 +497,7 @@ impl LockGuard {
     /// # let cluster = raftlock_testing::Cluster::start(1).await;
     /// # let client = cluster.connect().await;
     /// let guard = client.lock("webhook:81").await?;
-    /// guard.finish(Duration::from_secs(3600)).await?;
+    /// guard.finish(Duration::from_hours(1)).await?;
     /// assert!(matches!(client.lock("webhook:81").await, Err(raftlock::Error::Done(_))));
     /// # Ok(()) }
     /// ```
@@ -529,7 +529,7 @@ impl LockGuard {
     /// # let client = cluster.connect().await;
     /// let guard = client.lock("webhook:81").await?;
     /// cluster.kill(0).await; // the only server
-    /// let finished = guard.finish_within_lease(Duration::from_secs(3600));
+    /// let finished = guard.finish_within_lease(Duration::from_hours(1));
     /// cluster.restart(0).await;
     /// finished.await?;
     /// assert!(matches!(client.lock("webhook:81").await, Err(raftlock::Error::Done(_))));

@@ -77,7 +77,7 @@ impl LockInfo {
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let cluster = raftlock_testing::Cluster::start(1).await;
     /// # let client = cluster.connect().await;
-    /// client.lock("webhook:81").await?.finish(Duration::from_secs(3600)).await?;
+    /// client.lock("webhook:81").await?.finish(Duration::from_hours(1)).await?;
     /// let lock = client.get("webhook:81").await?;
     /// assert!(lock.holder().is_none());
     /// assert!(lock.holders[0].done && !lock.is_free());

@@ -16,7 +16,7 @@ pub const BATCH_OPERATIONS_MAX: usize = 256;
 /// Minimum lease TTL.
 pub const TTL_MIN: Duration = Duration::from_secs(1);
 /// Maximum lease TTL.
-pub const TTL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+pub const TTL_MAX: Duration = Duration::from_hours(24);
 /// Maximum lock delay: the time for which a lock stays unavailable after its holder's
 /// lease expires.
 pub const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);
@@ -26,7 +26,7 @@ pub const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);
 pub const KEEP_MIN: Duration = Duration::from_secs(1);
 
 /// Maximum retention period of a done mark: 366 days, long enough for a yearly job.
-pub const KEEP_MAX: Duration = Duration::from_secs(366 * 24 * 60 * 60);
+pub const KEEP_MAX: Duration = Duration::from_hours(366 * 24);
 
 /// Maximum length of a revocation reason, in bytes.
 pub const REASON_BYTES_MAX: usize = 256;

@@ -49,7 +49,7 @@ pub(crate) fn max_hold(limit: Option<Duration>) -> Result<(), Error> {
 
 /// `None` if the duration is so long that it counts as unlimited.
 pub(crate) fn finite(duration: Duration) -> Option<Duration> {
-    const TEN_YEARS: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
+    const TEN_YEARS: Duration = Duration::from_hours(10 * 365 * 24);
     (duration <= TEN_YEARS).then_some(duration)
 }
 

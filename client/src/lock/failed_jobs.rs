@@ -14,7 +14,7 @@ macro_rules! twins {
             $kind,
             "
             use tokio::{spawn, time::timeout};
-            const HOUR: std::time::Duration = std::time::Duration::from_secs(3600);
+            const HOUR: std::time::Duration = std::time::Duration::from_hours(1);
             async fn export() -> std::io::Result<()> { compress() }
             fn compress() -> std::io::Result<()> { Ok(()) }
 

@@ -15,7 +15,7 @@ use crate::system::mutex::lock;
 
 /// The maximum duration of a change. Debug logging slows a server down and fills its disk, so a
 /// forgotten change must expire.
-const DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
+const DURATION_MAX: Duration = Duration::from_hours(24);
 
 const LEVELS: [Level; 4] = [Level::ERROR, Level::WARN, Level::INFO, Level::DEBUG];
 

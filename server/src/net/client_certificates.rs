@@ -19,7 +19,7 @@ use crate::system::mutex::lock;
 const SEEN_MAX: usize = 10_000;
 
 /// How long a certificate counts as in use after a client last presented it.
-const IN_USE: Duration = Duration::from_secs(24 * 60 * 60);
+const IN_USE: Duration = Duration::from_hours(24);
 
 /// The year 9999 in Unix time: no certificate is valid for longer.
 const FAR_FUTURE: Duration = Duration::from_secs(253_402_300_800);

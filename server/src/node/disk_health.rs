@@ -22,7 +22,7 @@ const PROBE_EVERY: Duration = Duration::from_secs(3);
 const STALL_LIMIT_MIN: Duration = Duration::from_secs(5);
 
 /// The pause between two checks of all data.
-const VERIFY_EVERY: Duration = Duration::from_secs(600);
+const VERIFY_EVERY: Duration = Duration::from_mins(10);
 
 /// The rate of a check, which is low enough not to delay commits.
 const VERIFY_BYTES_PER_SECOND: f64 = (4 << 20) as f64;

@@ -12,7 +12,7 @@ use crate::auth::table::{Sha256, sha256};
 
 /// The grace period, during which tokens with an unknown key ID get a retryable error. Long enough
 /// for a job that updates the file every minute.
-pub(in crate::auth) const NEW_KEY_GRACE: Duration = Duration::from_secs(120);
+pub(in crate::auth) const NEW_KEY_GRACE: Duration = Duration::from_mins(2);
 
 /// The maximum number of tracked IDs, since anyone can send invented ones. A full map is cleared,
 /// which merely restarts the grace periods.

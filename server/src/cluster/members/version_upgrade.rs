@@ -18,13 +18,13 @@ use crate::system::mutex::lock;
 
 /// How long all members must have supported the newer version: long enough to observe a release
 /// under a full day's workload.
-const UPGRADE_DELAY: Duration = Duration::from_secs(24 * 60 * 60);
+const UPGRADE_DELAY: Duration = Duration::from_hours(24);
 
 /// How often the membership is checked.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// How often the progress is stored, which is also the most that a restart can lose.
-const STORE_EVERY: Duration = Duration::from_secs(10 * 60);
+const STORE_EVERY: Duration = Duration::from_mins(10);
 
 /// The store key for the [`UpgradeProgress`].
 const PROGRESS_KEY: &str = "rules_known";
@@ -32,7 +32,7 @@ const PROGRESS_KEY: &str = "rules_known";
 /// How long a leader must have served before it upgrades the version. During a rolling downgrade,
 /// leadership can pass briefly to a server whose own countdown has finished. If that server
 /// upgraded immediately, the downgrade could not be completed.
-pub const SERVED_FOR: Duration = Duration::from_secs(10 * 60);
+pub const SERVED_FOR: Duration = Duration::from_mins(10);
 
 /// How long all members have supported a newer version than the lock table uses.
 ///

@@ -517,7 +517,7 @@ fn openraft_config(config: &Config, cluster: String) -> openraft::Config {
         replication_lag_threshold: u64::MAX,
         // Effectively no timeout, because our snapshot transfer has one for each chunk, see
         // `snapshot::CHUNK_IDLE_LIMIT`.
-        install_snapshot_timeout: ms(Duration::from_secs(24 * 3600)),
+        install_snapshot_timeout: ms(Duration::from_hours(24)),
         backoff: Some("50ms 100ms 200ms ..1s".to_owned()),
         ..openraft::Config::default()
     }

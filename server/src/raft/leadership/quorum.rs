@@ -48,7 +48,7 @@ const RECOVERY_TIME: Duration = Duration::from_secs(3);
 /// A server does not yield early for this long after any yield, even in a later term. If the links
 /// of all servers are bad, every voter leads again within this time, so each causes only one
 /// early election.
-const EARLY_YIELD_BACKOFF: Duration = Duration::from_secs(120);
+const EARLY_YIELD_BACKOFF: Duration = Duration::from_mins(2);
 
 /// How long a leader yields, in maximum election timeouts. Even a follower of the worst rank
 /// campaigns sooner (`node/placement.rs`).

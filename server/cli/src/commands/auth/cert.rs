@@ -18,7 +18,7 @@ use crate::args::env;
 use crate::output::failure::Failure;
 use crate::output::print;
 
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+const DAY: Duration = Duration::from_hours(24);
 
 /// How long certificates are valid.
 const VALID: Duration = DAY.saturating_mul(365);
@@ -27,7 +27,7 @@ const VALID: Duration = DAY.saturating_mul(365);
 const CA_VALID: Duration = DAY.saturating_mul(3_650);
 
 /// Certificates are backdated by this much, for hosts whose clocks are behind.
-const SLOW_CLOCK: Duration = Duration::from_secs(60 * 60);
+const SLOW_CLOCK: Duration = Duration::from_hours(1);
 
 const EXAMPLES: &str = "\
 Examples:

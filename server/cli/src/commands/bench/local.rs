@@ -18,7 +18,7 @@ use crate::rpc::calls;
 
 /// How long the servers may take to start and elect a leader. This allows for a busy machine, and
 /// for a restart that has to load ten million locks.
-const READY_LIMIT: Duration = Duration::from_secs(120);
+const READY_LIMIT: Duration = Duration::from_mins(2);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 

@@ -383,7 +383,7 @@ impl Bench {
         };
 
         let time = match args.workload {
-            Workload::Steady => Duration::from_secs(60 * args.mins),
+            Workload::Steady => Duration::from_mins(args.mins),
             _ => Duration::from_secs(args.secs),
         };
         let title = format!("{} --clients {clients}", name(args.workload));

@@ -19,17 +19,17 @@ use crate::rpc::calls;
 const TTL: Duration = Duration::from_secs(10);
 
 /// A TTL that outlasts a typical run, so that locks stay held without renewals.
-const LONG_TTL: Duration = Duration::from_secs(3_600);
+const LONG_TTL: Duration = Duration::from_hours(1);
 
 /// The number of background clients that acquire and release locks during a workload.
 const BACKGROUND_CLIENTS: usize = 64;
 
 /// How long the cluster may take to free expired sessions.
-const FREED_LIMIT: Duration = Duration::from_secs(120);
+const FREED_LIMIT: Duration = Duration::from_mins(2);
 
 /// How long the `snapshot` workload waits for the leader to compact its log, and for the lagging
 /// server to install a snapshot.
-const CATCH_UP_LIMIT: Duration = Duration::from_secs(300);
+const CATCH_UP_LIMIT: Duration = Duration::from_mins(5);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 

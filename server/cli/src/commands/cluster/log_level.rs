@@ -54,7 +54,7 @@ enum LevelChoice {
 }
 
 pub async fn execute(Args { level, duration }: Args, target: &Target) -> Result<(), Failure> {
-    if !(Duration::from_secs(1)..=Duration::from_secs(24 * 3600)).contains(&duration) {
+    if !(Duration::from_secs(1)..=Duration::from_hours(24)).contains(&duration) {
         return Err(Failure::Usage(format!(
             "--for must be between 1s and 24h, got {}",
             brief(duration)
