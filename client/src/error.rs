@@ -182,10 +182,10 @@ impl Error {
 /// # let client = cluster.connect().await;
 /// let guard = client.lock("import").await?;
 /// let error = client.lock("import").wait(Duration::ZERO).await.unwrap_err();
-/// assert!(matches!(
+/// std::assert_matches!(
 ///     error,
 ///     raftlock::Error::WaitTimeout(busy) if busy.token == Some(guard.token())
-/// ));
+/// );
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]
@@ -262,7 +262,7 @@ impl fmt::Display for WaitTimeout {
 /// # let client = cluster.connect().await;
 /// client.lock("report").metadata("file", "a.pdf").await?.finish(Duration::from_hours(1)).await?;
 /// let error = client.lock("report").await.unwrap_err();
-/// assert!(matches!(error, raftlock::Error::Done(done) if done.metadata.contains_key("file")));
+/// std::assert_matches!(error, raftlock::Error::Done(done) if done.metadata.contains_key("file"));
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]
@@ -303,7 +303,7 @@ impl fmt::Display for Done {
 /// cluster.kill(0).await; // the only server
 /// let builder = raftlock::Client::builder().endpoints(cluster.endpoints());
 /// let error = builder.connect_timeout(Duration::from_millis(200)).connect().await.unwrap_err();
-/// assert!(matches!(error, raftlock::Error::Unavailable(outage) if outage.endpoints.len() == 1));
+/// std::assert_matches!(error, raftlock::Error::Unavailable(outage) if outage.endpoints.len() == 1);
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]

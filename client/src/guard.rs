@@ -498,7 +498,7 @@ impl LockGuard {
     /// # let client = cluster.connect().await;
     /// let guard = client.lock("webhook:81").await?;
     /// guard.finish(Duration::from_hours(1)).await?;
-    /// assert!(matches!(client.lock("webhook:81").await, Err(raftlock::Error::Done(_))));
+    /// std::assert_matches!(client.lock("webhook:81").await, Err(raftlock::Error::Done(_)));
     /// # Ok(()) }
     /// ```
     ///
@@ -532,7 +532,7 @@ impl LockGuard {
     /// let finished = guard.finish_within_lease(Duration::from_hours(1));
     /// cluster.restart(0).await;
     /// finished.await?;
-    /// assert!(matches!(client.lock("webhook:81").await, Err(raftlock::Error::Done(_))));
+    /// std::assert_matches!(client.lock("webhook:81").await, Err(raftlock::Error::Done(_)));
     /// # Ok(()) }
     /// ```
     ///
