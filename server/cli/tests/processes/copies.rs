@@ -30,8 +30,8 @@ async fn copies_of_all_servers_exit_with_74_and_the_originals_keep_their_locks()
             copy.args.push(format!("--peer-advertise={}", originals.servers[at].peer));
         }
     }
-    for at in 0..3 {
-        assert_refuses(&mut copies, at, &originals.servers[at].peer).await;
+    for (at, original) in originals.servers.iter().enumerate() {
+        assert_refuses(&mut copies, at, &original.peer).await;
     }
 
     for at in 0..3 {

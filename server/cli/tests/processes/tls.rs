@@ -219,7 +219,7 @@ async fn clients_and_servers_reject_each_invalid_certificate_with_a_specific_err
         ),
         (
             "for another host",
-            &ca.certify(|params| params.subject_alt_names.truncate(0)),
+            &ca.certify(|params| params.subject_alt_names.clear()),
             "accepted",
             "is not valid for",
             "is not valid for",
