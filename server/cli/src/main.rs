@@ -326,6 +326,10 @@ fn done(outcome: Result<(), Failure>) -> Result<ExitCode, Failure> {
 
 #[cfg(test)]
 mod tests {
+    // Only the end-to-end tests use this crate. A plain `cargo test` does not build them, and would
+    // report it as unused.
+    use raftlock_faults as _;
+
     use super::*;
 
     #[test]
