@@ -151,16 +151,16 @@ async fn servers_of_two_versions_work_together_through_an_upgrade_and_a_downgrad
     upgrade_and_downgrade(Processes::start_released(3, &upgrade_flags()).await).await;
 }
 
-/// The previous release keeps serving old data under its old state machine version for a day.
+/// The data has state machine version 1 or 2, which the previous release upgrades before it serves.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a released binary: .ci/run upgrade"]
 async fn servers_of_two_versions_upgrade_and_downgrade_a_cluster_with_old_data() {
-    for (commit, version) in [("23e4108", 1), ("31d5096", 2)] {
+    for commit in ["23e4108", "31d5096"] {
         let archive = released::compat_dir().join(commit).join("data.tar.gz");
         let mut processes = Processes::unpack(&archive, &upgrade_flags());
         processes.servers.iter_mut().for_each(|server| server.binary = Some(released::program()));
         processes.spawn_all().await;
-        assert_eq!(processes.status(0).await.expect("it serves").rules, version);
+        assert_eq!(processes.status(0).await.expect("it serves").rules, 3);
 
         upgrade_and_downgrade(processes).await;
     }
