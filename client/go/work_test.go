@@ -71,7 +71,7 @@ func TestSkipAfterHalfAPeriodIsAWarning(t *testing.T) {
 	want(t, len(log), 0)
 	client.Every(t.Context(), "a", time.Hour, nil)
 	want(t, len(log), 1)
-	wantLine(t, log, `run a loop inside Lead; if the last run was late or retried, pass each run's scheduled time as StartedAt" lock=a owner=ann last_run=31m0s`)
+	wantLine(t, log, `run a loop inside Lead; if the last run was late or retried, pass each run's scheduled time as StartedAt; if you intentionally call Every more than once per period, set MinGap" lock=a owner=ann last_run=31m0s`)
 }
 
 func full(reason string) func(call) string {

@@ -86,14 +86,13 @@ def test_a_late_run_counts_from_its_scheduled_time(servers: Cluster, name: str, 
 
 
 @pytest.mark.parametrize("kind", ["Client", "AsyncClient"])
-def test_only_its_own_late_run_does_not_skip_a_client(servers: Cluster, name: str, kind: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_client_is_skipped_after_its_own_run(servers: Cluster, name: str, kind: str, caplog: pytest.LogCaptureFixture) -> None:
     assert every(kind, name, "ann", started_at=datetime.now(UTC) - timedelta(hours=17))
-    assert not every(kind, name, "bob")
-    until("the skip is logged", lambda: "late or retried" in caplog.text)
-
     assert not every(kind, name, "ann", min_gap=timedelta(hours=20))
-    assert every(kind, name, "ann")
+    assert not caplog.text
+
     assert not every(kind, name, "ann")
+    until("the skip is logged", lambda: "late or retried" in caplog.text)
 
 
 def test_a_scheduled_time_in_the_future_counts_as_now(servers: Cluster, name: str) -> None:

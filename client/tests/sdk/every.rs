@@ -131,21 +131,17 @@ async fn an_invalid_schedule_is_rejected_with_the_callers_value() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hosts_own_late_run_does_not_cancel_its_next_one() {
+async fn a_client_is_skipped_after_its_own_run_and_warns_unless_the_gap_is_explicit() {
     let cluster = Cluster::start(1).await;
     let client = cluster.connect().await;
+    let (warnings, _collecting) = Warnings::collect();
     let day = Schedule::every(24 * HOUR);
-    for (name, hours_ago, schedule, runs) in [
-        ("late", 17, day, true),
-        ("same period", 11, day, false),
-        ("explicit gap", 17, day.min_gap(20 * HOUR), false),
-    ] {
-        let last = client.lock(name).scheduled(day, hours_ago * HOUR).await.unwrap();
-        last.finish(3 * HOUR).await.unwrap();
-        assert_eq!(client.every(name, schedule, succeed).await.unwrap(), runs, "{name}");
-    }
-    let mark = client.get("late").await.unwrap().holders.remove(0);
-    assert!(mark.remaining > 19 * HOUR, "the default gap sets the retention period: {mark:?}");
+    client.lock("job").scheduled(day, 17 * HOUR).await.unwrap().finish(3 * HOUR).await.unwrap();
+
+    assert!(!client.every("job", day.min_gap(20 * HOUR), succeed).await.unwrap());
+    assert_eq!(warnings.count("job skipped"), 0);
+    assert!(!client.every("job", day, succeed).await.unwrap());
+    assert_eq!(warnings.count("job skipped"), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

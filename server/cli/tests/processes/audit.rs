@@ -79,8 +79,6 @@ async fn clearing_a_done_mark_early_with_a_shorter_period_is_logged() {
     // not be logged.
     once("due --every 1d --started-at 21h");
     once("due --every 1d");
-    once("late --every 1d --started-at 17h");
-    once("late --every 1d");
     once("early --every 1d --started-at 2h --id ann");
     once("early --every 1h --id bob");
     cluster.until_logged("new_min_gap_ms=3000000").await;

@@ -1,5 +1,5 @@
-//! `raftlock once --every` runs a job that is due, even after an outage or a restore, and warns
-//! about unexpected skips.
+//! `raftlock once --every` runs a job that is due, even after an outage or a restore, and reports
+//! unexpected skips.
 //!
 //! A successful run leaves a done mark on its lock, which makes later runs skip the job until it is
 //! due again. `--started-at` backdates a run, so that no test has to wait for a whole period.
@@ -37,22 +37,28 @@ async fn an_outage_between_two_runs_skips_neither() {
 }
 
 #[test]
-fn a_hosts_own_late_run_does_not_cancel_its_next_one() {
+fn an_hourly_trigger_runs_a_daily_job_once_a_day() {
     let server = Server::start();
-    assert_eq!(every(&server, "1d --started-at 17h").stdout, "ran\n");
-    assert_eq!(every(&server, "1d --min-gap 20h").stdout, "");
-    assert_eq!(every(&server, "1d").stdout, "ran\n");
-    assert_eq!(every(&server, "1d").stdout, "");
+    let trigger = |hours_ago: &u32| {
+        let outcome = every(&server, &format!("1d --min-gap 1410m --started-at {hours_ago}h"));
+        assert!(!outcome.stderr.contains("skipped"), "{}", outcome.stderr);
+        outcome.stdout == "ran\n"
+    };
+    assert_eq!(Vec::from_iter((0..=24).rev().filter(trigger)), [24, 0]);
 }
 
 #[test]
-fn a_skip_is_reported_only_if_the_last_run_is_more_than_half_a_period_old() {
+fn a_skip_after_half_a_period_fails_unless_the_gap_is_explicit() {
     let server = Server::start();
-    assert_eq!(every(&server, "1d --started-at 13h --id another-host").stdout, "ran\n");
-    let same_run = every(&server, "1d --started-at 2h");
-    assert_eq!((same_run.stdout.as_str(), same_run.stderr.as_str()), ("", ""));
-    let skipped = every(&server, "1d").complains(&["skipped job", "started 1", "--min-gap"]);
-    assert_eq!(skipped.stdout, "");
+    assert_eq!(every(&server, "1d --started-at 13h").stdout, "ran\n");
+    for flags in ["1d --started-at 2h", "1d --min-gap 20h"] {
+        let skipped = every(&server, flags);
+        assert_eq!((skipped.stdout.as_str(), skipped.stderr.as_str()), ("", ""), "{flags}");
+    }
+
+    let missed = server.run("once job --every 1d -- echo ran".split(' ')).exits(1);
+    let missed = missed.complains(&["skipped job", "started 1", "--started-at", "--min-gap"]);
+    assert_eq!(missed.stdout, "");
     assert_eq!(every(&server, "1d --min-gap 12h").stdout, "ran\n");
 }
 

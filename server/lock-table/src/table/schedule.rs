@@ -68,7 +68,7 @@ impl LockTable {
     }
 
     /// Records an [`EarlyRun`] if `owner`'s `run` is about to replace `mark` before the mark's own
-    /// minimum gap has passed, unless that is the usual catch-up after its own late run.
+    /// minimum gap has passed.
     pub(crate) fn note_if_early(
         &mut self,
         mark: Sequence,
@@ -85,13 +85,6 @@ impl LockTable {
         {
             let name = marked.names.as_slice()[0].clone();
             let mark_owner = self.session(marked.session).owner.clone();
-
-            // Clients ask again with half the period after a late run of their own.
-            let follows_own_run = run.min_gap_ms == mark_run.period_ms / 2
-                && without_process(&owner) == without_process(&mark_owner);
-            if follows_own_run {
-                return;
-            }
             self.early_runs.push(EarlyRun { name, token, mark_owner, mark_run, owner, run });
         }
     }
@@ -122,13 +115,5 @@ impl LockTable {
 
     fn done_mark(&self, name: &Name) -> Option<Sequence> {
         self.locks.get(name).filter(|lock| self.is_done(lock))?.first_holder()
-    }
-}
-
-/// An owner without the process ID that ends a default owner name, HOST:PID.
-fn without_process(owner: &Owner) -> &str {
-    match owner.as_str().rsplit_once(':') {
-        Some((host, process)) if process.parse::<u32>().is_ok() => host,
-        _ => owner.as_str(),
     }
 }

@@ -13,7 +13,7 @@ use lock_table::{
     Batch, CallId, Command, Contention, Event, LeaseVersion, Limits, LockMode, LockTable, Metadata,
     Name, Outcome, Output, Owner, Secret, SessionId, Settings, Ticket, Token, Ttl, Wait,
 };
-use raftlock::Schedule;
+use raftlock::{Schedule, Skip};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -58,6 +58,8 @@ struct Year {
     /// The starts whose command succeeded, in order.
     ran: Vec<JobStart>,
     reported: usize,
+    /// The skips after which `once` exits with 1.
+    failed: usize,
 }
 
 impl Year {
@@ -72,8 +74,17 @@ impl Year {
         let mut outages = [outages.as_slice(), disasters].concat();
         outages.sort_by_key(|outage| outage.start);
         let (table, sessions) = (LockTable::new(), BTreeMap::new());
-        let mut year =
-            Year { table, starts, outages, steps, now: 0, sessions, ran: Vec::new(), reported: 0 };
+        let mut year = Year {
+            table,
+            starts,
+            outages,
+            steps,
+            now: 0,
+            sessions,
+            ran: Vec::new(),
+            reported: 0,
+            failed: 0,
+        };
         year.bootstrap();
         while let Some((at, step)) = year.steps.pop_first() {
             match year.outage_at(at).filter(|_| step != YearStep::Restore) {
@@ -232,9 +243,10 @@ impl Year {
 
     fn skipped(&mut self, session: SessionId, contention: &Contention) {
         let (start, _) = self.sessions.remove(&session).expect("the session is open");
-        let is_reported =
-            start.keep.is_unexpected_skip(Duration::from_millis(contention.last_run_ms));
+        let skip = start.keep.skip(Duration::from_millis(contention.last_run_ms));
+        let is_reported = skip != Skip::Expected;
         self.reported += usize::from(is_reported);
+        self.failed += usize::from(skip == Skip::WithinDefaultGap);
         let age = start.at.saturating_sub(self.ran.last().expect("a run set the mark").at);
         assert_eq!(
             is_reported,
@@ -371,7 +383,7 @@ fn a_randomly_delayed_timer_runs_daily_with_min_gap_and_otherwise_reports_skips(
         }
         let without = year(None, 1);
         assert!(without.reported > 0);
-        assert_eq!(without.ran.len() + without.reported, 365, "seed {seed}");
+        assert_eq!(without.ran.len() + without.failed, 365, "seed {seed}");
     }
 }
 
@@ -381,6 +393,8 @@ fn a_job_that_takes_longer_than_its_period_builds_no_queue() {
     let start = |run| JobStart { run, at: run * HOUR, keep, work: 150 * MINUTE, fails: false };
     let year = Year::run((0..1_000).flat_map(|run| [start(run); 3]).collect(), Vec::new(), &[]);
     assert!(year.ran.len() >= 1_000 * 60 / 150, "it runs back to back");
+    assert!(year.reported > 0);
+    assert_eq!(year.failed, 0, "a coalesced run only warns");
     assert!(
         year.now < 1_000 * HOUR + 2 * 150 * MINUTE,
         "the last start waited for at most two runs"

@@ -101,25 +101,23 @@ async fn at_the_done_mark_limit_a_job_fails_before_it_starts() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
-async fn a_late_run_cancels_only_the_next_run_of_another_host() {
+async fn frequent_triggers_run_a_job_only_after_five_sixths_of_its_period() {
     const HOUR_MS: u64 = 3_600_000;
-    let daily = format!("period={}", 24 * HOUR_MS);
-    let (cluster, mut late, sdk) = start(1).await;
-    let mut other = Driver::start(&cluster.endpoints()).await;
+    let daily =
+        |hours_ago| format!("every report period={} age={}", 24 * HOUR_MS, hours_ago * HOUR_MS);
+    let (cluster, mut first, _) = start(1).await;
+    let mut second = Driver::start(&cluster.endpoints()).await;
 
-    // Yesterday's run was seven hours late.
-    late.ask("1", &format!("every report {daily} age={}", 17 * HOUR_MS), "working").await;
-    late.ask("1", "finish", "ran").await;
-    other.ask("2", &format!("every report {daily}"), "done").await;
-    late.ask("3", &format!("every report {daily} gap={}", 20 * HOUR_MS), "done").await;
+    first.ask("run", &daily(21), "working").await;
+    first.ask("run", "finish", "ran").await;
+    for hours_ago in (2..=20).rev() {
+        for scheduler in [&mut first, &mut second] {
+            scheduler.ask(&hours_ago.to_string(), &daily(hours_ago), "done").await;
+        }
+    }
 
-    late.ask("4", &format!("every report {daily}"), "working").await;
-    late.ask("4", "finish", "ran").await;
-    late.ask("5", &format!("every report {daily}"), "done").await;
-
-    let mark = sdk.get("report").await.expect("it serves").holders.remove(0);
-    assert!(mark.remaining > Duration::from_millis(19 * HOUR_MS), "{mark:?}");
-    assert!(!cluster.log(0).contains("done mark cleared early"));
+    first.ask("next", &daily(0), "working").await;
+    first.ask("next", "finish", "ran").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
