@@ -131,6 +131,15 @@ impl LockGuard {
         self.cell.exempt_from_close_wait();
     }
 
+    /// Gives up the guard without releasing the lock, because the client is about to close. The
+    /// lock must have been requested with `auto_renew(false)`, so that it has its own session.
+    ///
+    /// For the Python package; not part of the stable API.
+    #[doc(hidden)]
+    pub fn leave_to_expire(self) {
+        self.handle.apply(&self.cell, self.request, HoldEvent::LeftToExpire);
+    }
+
     /// Whether the current task or thread acquired this guard.
     ///
     /// For the server; not part of the stable API.

@@ -40,6 +40,7 @@ class KeptGuard:
     _client: Any
     _native: _raftlock.Guard
     _ttl: float | timedelta = 0
+    _auto_renew = True
     #: The thread or task that called `acquire`. Weak, because a task's result can be the guard.
     _acquired_by: weakref.ref[object] | None = None
     _acquired_on: threading.Thread | None = None
@@ -67,9 +68,15 @@ class KeptGuard:
         return acquirer is not caller and not has_exited(acquirer)
 
     def _discard_for_close(self) -> None:
-        """Its lock object keeps the guard, so that a later release raises `LockLost`."""
+        """
+        Releases the lock, unless it has no automatic renewal and so may be a cooldown. Its lock object keeps the guard, so that a later
+        release raises `LockLost`.
+        """
         acquired.discard(self)
-        self._native.discard_for_close()
+        if self._auto_renew:
+            self._native.discard_for_close()
+        else:
+            self._native.expire_for_close()
 
     def _forget(self) -> None:
         acquired.discard(self)

@@ -90,6 +90,13 @@ impl Guard {
         let guard = lock(held).take();
         guard.ok_or_else(|| self.gone(py))
     }
+
+    fn take_for_close(&self, py: Python<'_>) -> Option<LockGuard> {
+        let guard = self.take(py).ok()?;
+        let reason = LostReason::ClientClosed;
+        self.loss.get_or_init(|| (reason, reason.to_string()));
+        Some(guard)
+    }
 }
 
 #[pymethods]
@@ -197,11 +204,14 @@ impl Guard {
     /// Like `discard`, for a client that is about to close. Later calls report the lock as lost.
     fn discard_for_close(&self, py: Python<'_>) {
         self.end_block();
-        let Ok(guard) = self.take(py) else { return };
+        drop(self.take_for_close(py));
+    }
 
-        let reason = LostReason::ClientClosed;
-        self.loss.get_or_init(|| (reason, reason.to_string()));
-        drop(guard);
+    /// Like `discard_for_close`, but the lock stays held until its lease expires.
+    fn expire_for_close(&self, py: Python<'_>) {
+        if let Some(guard) = self.take_for_close(py) {
+            guard.leave_to_expire();
+        }
     }
 
     /// Keeps `close` from waiting for this guard's release.

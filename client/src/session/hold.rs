@@ -27,6 +27,8 @@ pub(crate) enum HoldEvent {
     /// will tell the remaining work to stop.
     CallbackCanceled,
     GuardDropped,
+    /// The client is about to close, and the guard's lock must stay held until its lease expires.
+    LeftToExpire,
     Release,
     Finish,
     /// A deadline has passed. Any thread can notice that.
@@ -152,6 +154,10 @@ impl HoldState {
             }
             HoldEvent::CallbackCanceled => self.flags |= CALLBACK_CANCELED,
             HoldEvent::GuardDropped => action = self.drop_guard(),
+            HoldEvent::LeftToExpire => {
+                self.end_with(ClientClosed);
+                action = Some(HoldAction::LetExpire);
+            }
             HoldEvent::CallbackReturned if self.running > 0 || self.is(DELAY_OWED) => {
                 action = self.drop_guard()
             }

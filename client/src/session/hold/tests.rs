@@ -42,7 +42,7 @@ impl World {
         let groups: [(bool, &[HoldEvent]); 8] = [
             // A guard is also dropped after its release.
             (true, &[GuardDropped, StopObserved, Lost(Expired), Lost(Revoked), Lost(MaxHold)]),
-            (has_guard, &[Scoped, Release, Finish]),
+            (has_guard, &[Scoped, Release, Finish, LeftToExpire]),
             (has_guard && self.is_scoped, &[CallbackReturned, CallbackCanceled]),
             (has_guard && self.work() < 2, &[WorkBegan]),
             (self.running > 0, &[WorkReturned, WorkCanceled, WorkPanicked]),
@@ -78,6 +78,7 @@ impl World {
             WorkPanicked => self.running -= 1,
             CallbackCanceled => self.is_callback_canceled = true,
             CallbackReturned | GuardDropped | Release | Finish => self.is_guard_gone = true,
+            LeftToExpire => (self.is_guard_gone, self.is_lost) = (true, true),
             Close => self.is_closed = true,
             Lost(_) | Overdue => self.is_lost = true,
             Settled(_) | Exit => (self.is_lost, self.is_forgotten) = (true, true),
