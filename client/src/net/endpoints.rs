@@ -44,6 +44,8 @@ pub(crate) struct EndpointRotation {
 struct EndpointRecord {
     target: ConnectTarget,
     failure: Option<ServerFailure>,
+    /// Whether `failure` comes from a connection attempt, and not from a stream that was open.
+    has_failed_attempt: bool,
     /// Whether the endpoint has been tried in this round.
     tried: bool,
     /// Whether a connection attempt is in progress and not yet overdue.
@@ -55,6 +57,8 @@ struct EndpointRecord {
 #[derive(Debug)]
 struct Name {
     name: String,
+    /// Whether a lookup has completed, successfully or not.
+    was_looked_up: bool,
     /// The error of the last lookup, if it returned no addresses.
     failure: Option<ServerFailure>,
 }
@@ -93,7 +97,7 @@ impl EndpointRotation {
         let known =
             addresses.iter().map(|address| EndpointRecord::new(ConnectTarget::named(address)));
         let unknown = ServerFailure::new("DNS lookup has not completed");
-        let named = |name| Name { name, failure: Some(unknown.clone()) };
+        let named = |name| Name { name, was_looked_up: false, failure: Some(unknown.clone()) };
         EndpointRotation {
             known: known.collect(),
             names_are_due: !names.is_empty(),
@@ -181,6 +185,7 @@ impl EndpointRotation {
         let Some(of_name) = self.names.iter_mut().find(|known| known.name == name) else {
             return false;
         };
+        of_name.was_looked_up = true;
         let addresses = match found {
             Ok(addresses) => addresses,
             Err(failure) => {
@@ -279,6 +284,7 @@ impl EndpointRotation {
         if let Some(known) = self.at(target) {
             known.tried = true;
             known.failure = Some(failure.clone());
+            known.has_failed_attempt = true;
             if let Some(leader) = &failure.leader {
                 self.note_leader(leader, avoid);
             }
@@ -361,6 +367,7 @@ impl EndpointRotation {
     pub(crate) fn on_stream_working(&mut self, target: &ConnectTarget) {
         if let Some(known) = self.at(target) {
             known.failure = None;
+            known.has_failed_attempt = false;
         }
     }
 
@@ -377,6 +384,7 @@ impl EndpointRotation {
         {
             self.next = (index + 1) % self.known.len();
             self.known[index].failure = Some(failure.clone());
+            self.known[index].has_failed_attempt = false;
         }
     }
 
@@ -391,6 +399,12 @@ impl EndpointRotation {
         self.known.iter().any(|known| {
             known.failure.as_ref().is_some_and(|failure| failure.retry_after.is_some())
         })
+    }
+
+    /// Whether every name has been looked up, and the last attempt at each address has failed.
+    pub(crate) fn have_all_failed(&self) -> bool {
+        self.names.iter().all(|name| name.was_looked_up)
+            && self.known.iter().all(|known| known.has_failed_attempt)
     }
 
     /// Whether every endpoint has rejected this client.
@@ -442,7 +456,14 @@ impl EndpointRotation {
 
 impl EndpointRecord {
     fn new(target: ConnectTarget) -> EndpointRecord {
-        EndpointRecord { target, failure: None, tried: false, dialing: false, warned: false }
+        EndpointRecord {
+            target,
+            failure: None,
+            has_failed_attempt: false,
+            tried: false,
+            dialing: false,
+            warned: false,
+        }
     }
 
     fn is_untried(&self) -> bool {

@@ -248,6 +248,19 @@ async fn without_a_reachable_server_every_call_fails_and_lists_each_endpoint() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_wait_that_is_shorter_than_opening_a_session_gets_a_free_lock() {
+    let (_net, mut server, client) = pair().await;
+    let waiting = tokio::spawn(client.lock("k").wait(s(0.001)).into_future());
+    let mut stream = server.stream().await;
+    tokio::time::sleep(s(0.2)).await;
+
+    stream.open(1).await;
+    let acquire = stream.acquire().await;
+    stream.granted(1, acquire.ticket, 5).await;
+    assert!(waiting.await.unwrap().unwrap().is_held());
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_wait_timeout_also_covers_waiting_for_a_server_to_start() {
     let (_net, mut server, client) = pair().await;
     server.set(State::Down);
