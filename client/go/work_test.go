@@ -101,3 +101,23 @@ func TestLeadStopsRetryingAfterItsWaitOrAtClose(t *testing.T) {
 	client.Close()
 	wantError(t, next(t, result), ErrClosed)
 }
+
+func TestAJobThatIgnoresItsCanceledContextIsMarkedDoneWithAWarning(t *testing.T) {
+	t.Parallel()
+	f := serve(t, nil)
+	log := make(logLines, 100)
+	client := configure(t, Config{Endpoints: f.URL, Logger: log.logger(slog.LevelWarn)})
+
+	ran, err := client.Once(t.Context(), "a", time.Hour, noWork)
+	want(t, [3]any{ran, err, len(log)}, [3]any{true, nil, 0})
+
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	ran, err = client.Once(ctx, "b", time.Hour, func(_ context.Context, lock *Lock) error {
+		cancel()
+		next(t, lock.ctx.Done()) // unlike the work's own context, this does not count as seeing it
+		return nil
+	})
+	want(t, [2]any{ran, err}, [2]any{true, nil})
+	wantLine(t, log, "its context was canceled")
+}

@@ -39,7 +39,8 @@ pub(crate) fn stop_of_inner_wait() -> Option<CancellationToken> {
 /// - Anywhere else, it does not return, except with `Stopped` at its wait timeout. An earlier error
 ///   could end `main`, and with it the work that is still finishing. If the calling task holds a
 ///   guard, polls other work, or is awaited by such work, pass the cancellation token to
-///   [`until`](crate::LockBuilder::until).
+///   [`until`](crate::LockBuilder::until). The client warns if an acquire is still waiting after
+///   5 s.
 /// - Each lock stays held until its work completes or is dropped, and is then released immediately.
 ///   During an outage, `once` and `every` keep trying to set their done mark until the
 ///   lease expires.
