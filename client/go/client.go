@@ -38,10 +38,11 @@ type Client struct {
 	tries    chan struct{} // a semaphore for Lock requests that do not wait
 	releases asyncReleases
 
-	mu    sync.Mutex      // serializes enter and Close
-	open  context.Context // canceled by Close
-	close context.CancelFunc
-	users sync.WaitGroup // the calls, locks and cleanups that still need the connections
+	mu      sync.Mutex      // serializes enter and Close
+	open    context.Context // canceled by Close
+	close   context.CancelFunc
+	closeBy time.Duration  // when every call of Close stops waiting, on the awake clock
+	users   sync.WaitGroup // the calls, locks and cleanups that still need the connections
 	// expiring counts the locks that Close does not wait for. Their holders can still release them,
 	// so they need the connections too.
 	expiring sync.WaitGroup
@@ -113,15 +114,18 @@ func newClient(config Config, cluster *cluster) (*Client, error) {
 //
 // Close waits up to 5 seconds for the releases, including those of [AsyncRelease], and for the
 // delivery of queued events. It does not wait for a lock from Client.Lock that is lost or has
-// [NoAutoRenew]. It is safe to call more than once, and always returns nil.
+// [NoAutoRenew]. It is safe to call more than once, and all calls share those 5 seconds. It
+// always returns nil.
 func (c *Client) Close() error {
 	c.mu.Lock()
 	c.close()
+	c.closeBy = cmp.Or(c.closeBy, awake()+callTimeout)
+	deadline := c.closeBy
 	c.mu.Unlock()
-	deadline := awake() + callTimeout
+
 	select {
 	case <-c.drained:
-	case <-time.After(callTimeout):
+	case <-time.After(deadline - awake()):
 	}
 	c.events.flush(deadline - awake())
 	return nil

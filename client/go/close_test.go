@@ -43,6 +43,17 @@ func TestHolderCanReleaseAfterCloseHasReturned(t *testing.T) {
 	want(t, next(t, f.seen["Unlock"]).Token, lock.Token())
 }
 
+func TestASecondCloseDoesNotWaitAgain(t *testing.T) {
+	t.Parallel()
+	client := connect(t, serve(t, nil))
+	mustLock(t, client)
+	client.Close()
+
+	began := awake()
+	client.Close()
+	want(t, awake()-began < callTimeout, true)
+}
+
 func TestUnreleasedLockExpiresAfterClose(t *testing.T) {
 	t.Parallel()
 	f := serve(t, nil)
