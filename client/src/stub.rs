@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -59,13 +60,15 @@ pub struct Stub {
     state: Arc<Mutex<StubState>>,
 }
 
+/// All stubs share the counter, because a fenced resource can outlive one test's stub.
+static NEXT_TOKEN: AtomicU64 = AtomicU64::new(1);
+
 struct StubState {
     clock: LeaseClock,
     owner: String,
     reporter: Reporter,
     denied: BTreeSet<String>,
     holds: BTreeMap<CallId, StubHold>,
-    last_token: u64,
 }
 
 struct StubHold {
@@ -97,7 +100,6 @@ impl Stub {
             reporter: Reporter::default(),
             denied: BTreeSet::new(),
             holds: BTreeMap::new(),
-            last_token: 0,
         }));
 
         let client = Client::start_with(config, |_, reporter, commands| {
@@ -273,18 +275,11 @@ impl StubState {
             return Err(Error::wait_timeout(name, wait.unwrap_or_default()));
         }
 
-        self.last_token += 1;
+        let token = NEXT_TOKEN.fetch_add(1, Ordering::Relaxed);
         let now = self.now();
         let metadata = lock.metadata.clone();
         let lease = Arc::new(LeaseCell::new(self.clock.clone(), now.plus(terms.ttl)));
-        let cell = Arc::new(GuardCell::new(
-            lock,
-            self.last_token.into(),
-            lease,
-            now,
-            None,
-            Duration::ZERO,
-        ));
+        let cell = Arc::new(GuardCell::new(lock, token.into(), lease, now, None, Duration::ZERO));
 
         self.reporter.acquired(&cell, Duration::ZERO);
         self.holds.insert(request, StubHold { cell: cell.clone(), ttl: terms.ttl, kind, metadata });

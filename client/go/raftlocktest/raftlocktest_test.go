@@ -63,6 +63,20 @@ func TestStubLosesALeaderAndTellsTheHook(t *testing.T) {
 	}
 }
 
+func TestFencingTokensIncreaseAcrossStubs(t *testing.T) {
+	var last uint64
+	for range 2 {
+		stub := raftlocktest.NewStub(raftlock.Config{})
+		lock, err := stub.Lock(t.Context(), "a")
+		wantError(t, err, nil)
+		if lock.Token() <= last {
+			t.Fatalf("got the token %d after %d", lock.Token(), last)
+		}
+		last = lock.Token()
+		wantError(t, errors.Join(lock.Release(), stub.Close()), nil)
+	}
+}
+
 func TestServerIsRealAndIgnoresTheApplicationsSettings(t *testing.T) {
 	t.Setenv("RAFTLOCK_CONFIG", filepath.Join(t.TempDir(), "missing"))
 	server, err := raftlocktest.StartServer(t.Context())

@@ -7,6 +7,7 @@ import (
 	"context"
 	"slices"
 	"sync"
+	"sync/atomic"
 
 	"raftlock"
 	"raftlock/internal/seam"
@@ -80,10 +81,12 @@ func (s *Stub) IsHeld(name string) bool {
 // Close is like [raftlock.Client.Close]. When it returns, the hook has received all events.
 func (s *Stub) Close() error { return s.close() }
 
+// lastToken is shared by all stubs, because a fenced resource can outlive one test's stub.
+var lastToken atomic.Uint64
+
 // cluster is the stub as the client sees it.
 type cluster struct {
 	mu     sync.Mutex
-	token  uint64
 	denied map[string]chan struct{} // closed by Grant
 	holds  map[uint64]seam.Hold
 }
@@ -113,8 +116,7 @@ func (c *cluster) try(names []string) (token uint64, denied string, granted <-ch
 			return 0, name, granted
 		}
 	}
-	c.token++
-	return c.token, "", nil
+	return lastToken.Add(1), "", nil
 }
 
 func (c *cluster) Track(token uint64, hold seam.Hold) {

@@ -52,10 +52,15 @@ describe("the stub", TOGETHER, () => {
 
   it("elects a leader again, with a higher fencing token", async () => {
     const stub = new StubClient();
-    assert.equal(
-      await stub.lead("a", (_, { token }) => (token === 1n ? stub.lose("a") : token)),
-      2n,
-    );
+    /** @type {bigint[]} */
+    const tokens = [];
+    await stub.lead("a", (_, { token }) => tokens.push(token) === 1 && stub.lose("a"));
+    assert.deepEqual([tokens.length, tokens[0] < tokens[1]], [2, true]);
+  });
+
+  it("has higher fencing tokens than an earlier stub", async () => {
+    const nextToken = () => new StubClient().using("a", (_, { token }) => token);
+    assert.ok((await nextToken()) < (await nextToken()));
   });
 });
 

@@ -34,13 +34,15 @@ async fn the_stub_supports_jobs_elections_maximum_hold_times_and_ttls() {
     let work = async |_: &LockGuard| Ok::<_, Error>(());
     assert!(client.once("job", s(60.0), work).await.unwrap());
     assert!(client.every("job", s(60.0), work).await.unwrap());
+    let tokens = std::cell::RefCell::new(Vec::new());
     let term = async |guard: &LockGuard| {
-        if guard.token().get() == 3 {
+        tokens.borrow_mut().push(guard.token());
+        if tokens.borrow().len() == 1 {
             stub.lose("leader");
         }
-        guard.token().get()
     };
-    assert_eq!(client.lock("leader").lead(term).await.unwrap(), 4);
+    client.lock("leader").lead(term).await.unwrap();
+    std::assert_matches!(tokens.borrow()[..], [first, second] if first < second);
 
     let renewed = client.lock("renewed").ttl(s(4.0)).await.unwrap();
     let limited = client.lock("limited").max_hold(s(0.5)).await.unwrap();
@@ -66,4 +68,10 @@ async fn closing_the_stub_keeps_a_lock_under_running_work() {
     work.complete().unwrap();
     guard.finish(s(60.0)).await.unwrap();
     assert!(!stub.is_held("k"));
+}
+
+#[tokio::test]
+async fn fencing_tokens_increase_across_stubs() {
+    let first = Stub::new().client().lock("k").await.unwrap().token();
+    assert!(Stub::new().client().lock("k").await.unwrap().token() > first);
 }

@@ -17,10 +17,12 @@ import java.util.concurrent.atomic.AtomicLong;
  * the real clock, so call {@link #lose} to simulate an expired lease.
  */
 public final class RaftLockStub implements LockClient {
+    /** All stubs share the counter, because a fenced resource can outlive one test's stub. */
+    private static final AtomicLong LAST_TOKEN = new AtomicLong();
+
     private final RaftLock client;
     private final Set<String> denied = ConcurrentHashMap.newKeySet();
     private final Set<Lease> granted = ConcurrentHashMap.newKeySet();
-    private final AtomicLong lastToken = new AtomicLong();
 
     /** Creates a stub with default settings. */
     public RaftLockStub() {
@@ -143,7 +145,7 @@ public final class RaftLockStub implements LockClient {
         granted.removeIf(Lease::isOver);
         granted.add(lock.lease);
         return new Json(
-                Map.of("success", "true", "fencingToken", "" + lastToken.incrementAndGet()));
+                Map.of("success", "true", "fencingToken", "" + LAST_TOKEN.incrementAndGet()));
     }
 
     private static UnsupportedOperationException unsupported(String method) {

@@ -28,15 +28,14 @@ final class TestSupportChecks {
         stub.grant("a");
         standby.get();
         equal(false, stub.isHeld("a"));
-        equal(
-                true,
-                stub.lock("a")
-                        .every(
-                                HOUR,
-                                guard -> {
-                                    equal(2L, guard.token());
-                                    guard.extend(HOUR);
-                                }));
+        equal(true, stub.lock("a").every(HOUR, guard -> guard.extend(HOUR)));
+    }
+
+    static void fencingTokensIncreaseAcrossStubs(FakeServer unused) throws Exception {
+        try (var first = new RaftLockStub().lock("a").acquire();
+                var second = new RaftLockStub().lock("a").acquire()) {
+            equal(true, first.token() < second.token());
+        }
     }
 
     static void theHookHasSeenALossWhenTheStubReturns(FakeServer unused) throws Exception {
