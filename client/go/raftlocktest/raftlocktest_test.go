@@ -79,6 +79,8 @@ func TestFencingTokensIncreaseAcrossStubs(t *testing.T) {
 
 func TestServerIsRealAndIgnoresTheApplicationsSettings(t *testing.T) {
 	t.Setenv("RAFTLOCK_CONFIG", filepath.Join(t.TempDir(), "missing"))
+	t.Setenv("NODE_ID", "web-1")
+	t.Setenv("CLUSTER_NODES", "not a list of servers")
 	server, err := raftlocktest.StartServer(t.Context())
 	wantError(t, err, nil)
 	defer server.Close()

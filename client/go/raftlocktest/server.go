@@ -74,7 +74,9 @@ func (s *Server) start(ctx context.Context, program string) error {
 		"--log-format", "json", "--listen", anyPort, "--peer-listen", anyPort, "--http-listen", anyPort)
 	// The application's settings must not make this server join a real cluster.
 	command.Env = slices.DeleteFunc(os.Environ(), func(entry string) bool {
-		return strings.HasPrefix(entry, "RAFTLOCK_") || strings.HasPrefix(entry, "RUST_LOG=")
+		name, _, _ := strings.Cut(entry, "=")
+		return strings.HasPrefix(name, "RAFTLOCK_") ||
+			slices.Contains([]string{"NODE_ID", "CLUSTER_NODES", "RUST_LOG"}, name)
 	})
 	log, err := command.StderrPipe()
 	if err != nil {

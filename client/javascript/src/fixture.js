@@ -111,7 +111,7 @@ async function loopback() {
 function environment() {
   return Object.fromEntries(
     Object.entries(process.env).filter(
-      ([name]) => !name.startsWith("RAFTLOCK_") && name !== "RUST_LOG",
+      ([name]) => !/^(RAFTLOCK_.*|NODE_ID|CLUSTER_NODES|RUST_LOG)$/.test(name),
     ),
   );
 }

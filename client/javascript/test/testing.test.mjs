@@ -76,6 +76,16 @@ describe("the fixture", { timeout: TOGETHER.timeout }, () => {
     );
   });
 
+  it("ignores the application's NODE_ID and CLUSTER_NODES", async (t) => {
+    const variables = { NODE_ID: "web-1", CLUSTER_NODES: "not a list of servers" };
+    t.after(() => Object.keys(variables).forEach((name) => delete process.env[name]));
+    Object.assign(process.env, variables);
+
+    const server = await startServer();
+    t.after(() => server.stop());
+    assert.equal(await observed(t, [server]).client.using("a", () => "held"), "held");
+  });
+
   it("says why the server did not start", async (t) => {
     t.after(() => delete process.env.RAFTLOCK_PROGRAM);
     process.env.RAFTLOCK_PROGRAM = "/nonexistent/raftlock";

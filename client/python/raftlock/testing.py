@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import socket
 import subprocess
 import tempfile
@@ -111,8 +112,8 @@ class Server:
         program = os.environ.get("RAFTLOCK_PROGRAM") or "raftlock"
         command = [program, "serve", f"--data-dir={directory / 'data'}", "--allow-volatile-data", "--ballast=0"]
         command += [f"--listen={self.endpoints}", f"--peer-listen={host}:0", f"--http-listen={host}:0"]
-        # Variables for the test's clients are not meant for its server.
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("RAFTLOCK_")}
+        # The application's variables are not meant for this server.
+        environment = {name: value for name, value in os.environ.items() if not re.fullmatch("RAFTLOCK_.*|NODE_ID|CLUSTER_NODES", name)}
         with (directory / "log").open("wb") as log:
             try:
                 return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment)

@@ -56,6 +56,13 @@ def test_the_fixture_runs_a_real_server() -> None:
         raftlock.Client(server.endpoints, connect_timeout=0.2).get("k")
 
 
+def test_the_fixture_ignores_the_applications_variables(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("NODE_ID", "web-1")
+    monkeypatch.setenv("CLUSTER_NODES", "not a list of servers")
+    with Server() as server, raftlock.Client(server.endpoints) as client:
+        assert not client.lock("k").locked()
+
+
 def test_the_fixture_runs_on_a_host_without_ipv4(monkeypatch: pytest.MonkeyPatch) -> None:
     try:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
