@@ -73,4 +73,15 @@ describe("release", TOGETHER, () => {
 
     assert.match(stderr, /RaftLockWarning: lock a was lost: it is free/);
   });
+
+  it("does not warn when a lock without automatic renewal expires", async (t) => {
+    const server = await fake(t, {});
+    const { stderr } = await runScript(`
+      const lock = await new Client("${server.endpoint}").lock("a", { ttl: 1000, autoRenew: false });
+      const keepAlive = setInterval(() => {}, 1000);
+      lock.signal.addEventListener("abort", () => clearInterval(keepAlive));
+    `);
+
+    assert.equal(stderr, "");
+  });
 });
