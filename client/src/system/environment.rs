@@ -227,7 +227,10 @@ impl Random {
         if self.seeded {
             return self.choices.u128(..).to_le_bytes();
         }
-        system_bytes().expect("the system gave randomness when this client was built")
+
+        // Processes that are restored from one snapshot may draw the same random bytes.
+        let random = system_bytes().expect("the system gave randomness when this client was built");
+        (u128::from_le_bytes(random) ^ super::steady::unix_nanos()).to_le_bytes()
     }
 
     /// Returns `mean` with random jitter of up to the fraction `share` in either direction.

@@ -27,6 +27,13 @@ pub(crate) fn age_of(time: SystemTime) -> Duration {
     SystemTime::now().duration_since(time).unwrap_or_default()
 }
 
+/// The wall clock time in nanoseconds, which tells apart the copies of a process. Never used for
+/// a lease.
+#[allow(clippy::disallowed_methods, reason = "this is the clock file")]
+pub(crate) fn unix_nanos() -> u128 {
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_nanos()
+}
+
 /// Whether to use the larger or the smaller of the two elapsed times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClockChoice {

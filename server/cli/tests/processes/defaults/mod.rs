@@ -8,3 +8,4 @@ mod membership;
 mod mistakes;
 mod owner;
 mod request_id;
+mod snapshots;
