@@ -21,8 +21,8 @@ const EXAMPLES: &str = "Examples:
 /// shows the current leader and its --metadata. A candidate keeps retrying while a quota is full.
 ///
 /// When CMD exits, `elect` exits with the same code, so run `elect` under a service manager that
-/// restarts it. Environment variables, signals and child processes are handled as in
-/// `raftlock run`.
+/// restarts it. Any processes that CMD leaves behind are terminated. Environment variables and
+/// signals are handled as in `raftlock run`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {

@@ -1,18 +1,36 @@
 //! The background tasks of a successful command are part of its job.
 
+#![cfg(target_os = "linux")]
+
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use crate::cli_run_support::{Held, is_dead, kill};
 use crate::cli_support::{Running, Server, finish};
 use crate::slow_fsync::compile_library;
 
-/// A job whose two background tasks finish when the file `go` exists.
+/// A job whose two background tasks finish when the files `go` and `a` exist. `timeout` moves the
+/// second one to its own process group.
 fn job(server: &Server, dir: &Path, command: &str) -> Command {
-    let script = "task() { until [ -e go ]; do sleep 0.02; done; touch $1; }; task a & task b &";
-    let mut job = server.command(command.split(' ').chain(["--", "sh", "-c", script]));
+    let script = "(until [ -e go ]; do sleep 0.02; done; touch a) &
+        timeout 1h sh -c 'until [ -e a ]; do sleep 0.02; done; touch b' &";
+    let mut job = shell(server, command, script);
     job.current_dir(dir);
     job
+}
+
+/// Starts a task and a daemon, which write their process IDs into files. They exit with the test's
+/// directory.
+const LEFTOVERS: &str = r#"
+    idle='echo $$ > $0.new; mv $0.new $0; while [ -e $0 ]; do sleep 0.05; done'
+    sh -c "$idle" task > /dev/null 2>&1 &
+    setsid sh -c "$idle" daemon > /dev/null 2>&1 &
+    until [ -e task ] && [ -e daemon ]; do sleep 0.02; done
+"#;
+
+fn shell(server: &Server, command: &str, script: &str) -> Command {
+    server.command(command.split(' ').chain(["--", "sh", "-c", script]))
 }
 
 /// Starts a job, and waits until its command has exited.
@@ -43,16 +61,90 @@ fn the_lock_is_held_until_the_background_tasks_have_finished() {
 }
 
 #[test]
-fn a_signal_or_a_revocation_terminates_the_tasks_and_sets_no_mark() {
-    let (server, dir) = (Server::start(), tempfile::tempdir().unwrap());
-    let mut signaled = start(job(&server, dir.path(), "once job --keep=1h"));
-    signaled.signal(libc::SIGTERM);
-    assert_eq!(signaled.wait().code(), Some(128 + libc::SIGTERM));
+fn a_task_in_its_own_process_group_is_waited_for() {
+    let server = Server::start();
+    let script = "timeout 1h sh -c 'until [ -e go ]; do sleep 0.02; done; touch finished' &";
+    let mut job = Held::start(shell(&server, "once job --keep=1h", script));
+    let notice = job.run.line(|line| Some(line.to_owned()));
+    assert!(notice.contains("(timeout)") && notice.contains("keeping the lock"), "{notice}");
 
+    fs::write(job.dir.path().join("go"), "").unwrap();
+    assert_eq!(job.run.wait().code(), Some(0));
+    assert!(job.has("finished"));
+}
+
+#[test]
+fn a_revocation_terminates_the_tasks_and_sets_no_mark() {
+    let (server, dir) = (Server::start(), tempfile::tempdir().unwrap());
     let mut revoked = start(job(&server, dir.path(), "once job --keep=1h"));
     server.run(["revoke", "job"]).exits(0);
     assert_eq!(revoked.wait().code(), Some(76));
     assert!(!is_done(&server));
+}
+
+#[test]
+fn a_signal_after_the_notice_terminates_the_tasks_and_the_job_fails_but_is_not_repeated() {
+    let server = Server::start();
+    // A service manager signals the tasks too, so they may exit first.
+    for signals_tasks in [false, true] {
+        let mut job = Held::start(shell(&server, "once job --keep=1h", LEFTOVERS));
+        job.run.line(|line| line.contains("until its background tasks exit").then_some(()));
+        let leftovers = ["task", "daemon"].map(|name| job.process(name));
+
+        job.run.signal(libc::SIGSTOP);
+        if signals_tasks {
+            leftovers.into_iter().for_each(kill);
+        }
+        job.run.signal(libc::SIGTERM);
+        job.run.signal(libc::SIGCONT);
+
+        assert_eq!(job.run.wait().code(), Some(1));
+        assert!(job.run.rest().contains("or use --leave-background"));
+        assert!(leftovers.into_iter().all(is_dead));
+        assert!(is_done(&server));
+        server.run(["revoke", "job"]).exits(0);
+    }
+}
+
+#[test]
+fn leave_background_spares_tasks_and_daemons_after_a_success() {
+    let server = Server::start();
+    for command in ["run job --leave-background", "once job --keep=1h --leave-background"] {
+        let mut job = Held::start(shell(&server, command, LEFTOVERS));
+        assert_eq!(job.run.wait().code(), Some(0));
+        assert_eq!(job.run.rest(), "");
+        assert!(!is_dead(job.process("task")) && !is_dead(job.process("daemon")));
+    }
+    assert!(is_done(&server));
+}
+
+#[test]
+fn leave_background_spares_nothing_after_a_failure_or_a_signal() {
+    let server = Server::start();
+    let graceful = "trap 'exit 0' TERM; echo $$ > ready.new; mv ready.new ready; wait";
+    for (ending, code) in [("exit 3", 3), (graceful, 128 + libc::SIGTERM)] {
+        let command = "once job --keep=1h --leave-background";
+        let mut job = Held::start(shell(&server, command, &format!("{LEFTOVERS}{ending}")));
+        if ending == graceful {
+            job.process("ready");
+            job.run.signal(libc::SIGTERM);
+        }
+
+        assert_eq!(job.run.wait().code(), Some(code));
+        assert!(is_dead(job.process("task")) && is_dead(job.process("daemon")));
+        assert!(!is_done(&server));
+    }
+}
+
+#[test]
+fn leave_background_has_no_variable_and_elect_rejects_it() {
+    let server = Server::start();
+    let mut command = shell(&server, "run job", "setsid sleep 600 &");
+    command.env("RAFTLOCK_LEAVE_BACKGROUND", "true");
+    finish(command).exits(0).complains(&["terminating leftover", "use --leave-background"]);
+
+    let elect = shell(&server, "elect job --leave-background", "true");
+    finish(elect).exits(2).complains(&["--leave-background"]);
 }
 
 #[test]

@@ -49,9 +49,11 @@ pub fn invite(mut socket: &UnixStream) -> io::Result<()> {
     socket.read_exact(&mut [0])
 }
 
-/// Makes the listener exit after its last report.
+/// Makes the listener exit after its last report, and waits for that.
 pub fn dismiss(id: i32) {
     let _ = tree::kill(id, EXIT).and_then(|()| tree::kill(id, libc::SIGCONT));
+    // SAFETY: `waitpid` accepts a null pointer for the status.
+    unsafe { libc::waitpid(id, std::ptr::null_mut(), 0) };
 }
 
 fn join(mut socket: UnixStream) -> io::Result<()> {
