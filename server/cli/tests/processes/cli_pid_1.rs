@@ -12,8 +12,6 @@ use crate::cli_support::{Running, Server, until, with_default_signals};
 /// `.ci/run test` checks that its user may.
 struct Container {
     unshare: Running,
-    /// The command's PID in the test's namespace.
-    first: i32,
 }
 
 impl Container {
@@ -41,20 +39,25 @@ impl Container {
             unshare.stdin(Stdio::piped());
             unshare
         });
-        let children = format!("/proc/{0}/task/{0}/children", unshare.id());
+        Some(Container { unshare })
+    }
+
+    /// The command's PID in the test's namespace.
+    fn first(&self) -> i32 {
+        let children = format!("/proc/{0}/task/{0}/children", self.unshare.id());
         let mut first = None;
         until("it has a child", || {
             first = fs::read_to_string(&children).ok().and_then(|ids| ids.trim().parse().ok());
             first.is_some()
         });
-        Some(Container { unshare, first: first.expect("it has one") })
+        first.expect("it has one")
     }
 
     /// Sends a signal, and returns the exit code.
     fn ends_on(mut self, signal: i32) -> Option<i32> {
         // SAFETY: sends a signal to a child of our child, which is not reaped yet, and touches
         // no memory.
-        assert_eq!(unsafe { libc::kill(self.first, signal) }, 0);
+        assert_eq!(unsafe { libc::kill(self.first(), signal) }, 0);
         self.unshare.wait().code()
     }
 }
@@ -90,4 +93,18 @@ fn a_signal_terminates_watch_and_hold() {
         assert_eq!(hold.ends_on(signal), Some(0));
         assert!(server.run(["get", "a"]).exits(0).stdout.contains("a is free"));
     }
+}
+
+#[test]
+fn containers_with_one_host_name_cannot_release_each_others_locks() {
+    let server = Server::start();
+    let in_container = |line: &str| {
+        let mut container = Container::start(&server.command(line.split(' ')))?;
+        container.unshare.wait().code()
+    };
+    let Some(code) = in_container("lock a --ttl=1h") else { return };
+    assert_eq!(code, 0);
+    assert_eq!(in_container("renew a"), Some(75));
+    assert_eq!(in_container("unlock a"), Some(75));
+    assert_eq!(in_container("unlock a --id=cli-client"), Some(0));
 }

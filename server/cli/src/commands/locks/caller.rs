@@ -1,15 +1,17 @@
 //! Tells apart the scripts that share the default owner name.
 //!
 //! Without `--id`, every script is `cli-client`, so the server would let one release or renew
-//! another's lock. `lock` therefore records its *caller* in the grant's metadata: the host and the
-//! session. `unlock` and `renew` then send the fencing token of their own caller's grant.
+//! another's lock. `lock` therefore records its *caller* in the grant's metadata: the host, the
+//! container and the session. `unlock` and `renew` then send the fencing token of their own caller's grant.
 //!
 //! The parent process would be a worse identity: it differs under `$(…|…)`, `make` and `timeout`.
+
+use std::fs;
 
 use raftlock_proto::v1::{AnnotateRequest, LockHolder, Mode};
 use raftlock_server::host;
 
-use super::get;
+use super::{get, not_held};
 use crate::args::target::Target;
 use crate::output::failure::Failure;
 use crate::rpc::calls;
@@ -21,9 +23,26 @@ pub const KEY: &str = "raftlock-caller";
 /// lock is not held. Without a fencing token, the call could act on a grant made since our read.
 const NO_GRANT: u64 = u64::MAX;
 
-/// This process's caller, as `HOST:SESSION_ID`.
+/// This process's caller, as `HOST:SESSION_ID:CONTAINER`.
 pub fn current() -> String {
-    format!("{}:{}", host::host_name(), session_id())
+    format!("{}:{}:{:08x}", host::host_name(), session_id(), container_hash())
+}
+
+/// Tells apart the containers and machines that share a host name, where session IDs repeat too.
+/// Whatever cannot be read counts as empty, so this is a constant on systems other than Linux.
+fn container_hash() -> u32 {
+    let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+
+    // The start time is the 20th field after the name, which may contain spaces.
+    let init = fs::read_to_string("/proc/1/stat").unwrap_or_default();
+    let started = init.rsplit_once(") ").and_then(|(_, fields)| fields.split(' ').nth(19));
+
+    // Containers that start in the same clock tick differ in their namespace. That alone would not
+    // be enough, because the kernel reuses its number.
+    let namespace = fs::read_link("/proc/self/ns/pid").unwrap_or_default();
+
+    let identity = format!("{boot_id} {} {}", started.unwrap_or_default(), namespace.display());
+    crc32c::crc32c(identity.as_bytes())
 }
 
 #[cfg(unix)]
@@ -42,8 +61,8 @@ fn session_id() -> i32 {
 pub enum Grant {
     /// It is this caller's, or has no caller because it was not acquired by `raftlock lock`.
     Own(Box<LockHolder>),
-    /// Another caller has it.
-    Foreign { caller: String },
+    /// Another caller has it. With an ACL file, `owner` may belong to another principal.
+    Foreign { owner: String, caller: String },
     /// The owner has no such grant.
     Missing,
     /// The principal may not read the lock. The call is still made, so that the error and the audit
@@ -72,10 +91,10 @@ impl Grant {
 
         match own[..] {
             [grant] => Ok(Grant::Own(Box::new(grant.clone()))),
-            [] => Ok(match grants.iter().find_map(|grant| grant.metadata.get(KEY)) {
-                Some(caller) => Grant::Foreign { caller: caller.clone() },
-                None => Grant::Missing,
-            }),
+            [] => Ok(grants.first().map_or(Grant::Missing, |grant| Grant::Foreign {
+                owner: grant.owner.clone(),
+                caller: grant.metadata[KEY].clone(),
+            })),
             _ => Err(Failure::Usage(format!(
                 "you hold {name} {} times; pass --token with the fencing token of one grant",
                 own.len()
@@ -102,10 +121,13 @@ impl Grant {
     }
 
     /// Explains why a call has found the lock not held, if the server cannot know the reason.
-    pub fn denial(&self, name: &str, id: &str) -> Option<Failure> {
+    /// `message` is the server's response.
+    pub fn denial(&self, name: &str, id: &str, message: &str) -> Option<Failure> {
         match self {
-            Grant::Foreign { caller } => Some(Failure::NotAcquired(format!(
-                "Lock not held by you: {name} was acquired by {id} at {caller} (host and session), and you are at {}; \
+            // `--id` cannot release another principal's lock.
+            Grant::Foreign { owner, .. } if owner != id && !not_held::is_own_owner(message) => None,
+            Grant::Foreign { caller, .. } => Some(Failure::NotAcquired(format!(
+                "Lock not held by you: {name} was acquired by {id} at {caller} (host, session and container), and you are at {}; \
                  if that was you, add `--id {id}` this once",
                 current()
             ))),

@@ -10,6 +10,11 @@ pub fn explain(name: &str, id: &str, message: &str) -> Failure {
     )
 }
 
+/// Whether the server's `message` says that the caller's own principal and `--id` hold the lock.
+pub fn is_own_owner(message: &str) -> bool {
+    message.rsplit_once(" ms more").is_some_and(|(_, rest)| !rest.is_empty())
+}
+
 fn reworded(name: &str, id: &str, message: &str) -> Option<String> {
     let (state, rest) = message.strip_prefix("Lock not held by you: ")?.rsplit_once(" ms more")?;
     let (state, left) = state.rsplit_once(" for ")?;

@@ -90,7 +90,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     if response.success {
         return Ok(());
     }
-    let denial = grant.and_then(|grant| grant.denial(name, &target.id));
+    let denial = grant.and_then(|grant| grant.denial(name, &target.id, message));
     Err(denial.unwrap_or_else(|| not_held::explain(name, &target.id, message)))
 }
 

@@ -4,7 +4,7 @@ use std::os::unix::process::CommandExt;
 
 use serde_json::json;
 
-use crate::cli_support::{Done, Server, finish, sh};
+use crate::cli_support::{Done, Server, finish, raftlock, sh};
 
 /// Runs a command in a session of its own, like another login or cron job.
 fn elsewhere(server: &Server, line: &str) -> Done {
@@ -86,4 +86,26 @@ fn a_holder_that_has_lost_its_permission_is_told_how_to_release_the_lock() {
     server.run(["renew", "job"]).exits(77).complains(&["add `--id cli-client`"]);
     server.run(["unlock", "job", "--id=cli-client"]).exits(0);
     server.run(["unlock", "job"]).exits(77).complains(&["permission to unlock"]);
+}
+
+#[test]
+fn only_the_holders_principal_is_advised_to_pass_an_id() {
+    let dir = tempfile::tempdir().unwrap();
+    let token = finish(raftlock(["token", "billing"])).exits(0);
+    let acl = dir.path().join("auth.toml");
+    let anonymous = "[anonymous]\nobserve = true\nlock = ['*']\n";
+    std::fs::write(&acl, format!("{anonymous}{}lock = ['*']\n", token.stderr)).unwrap();
+    let server = Server::with(|serve| _ = serve.arg("--auth").arg(&acl));
+
+    let mut lock = server.command(["lock", "theirs", "--ttl=1h"]);
+    lock.env("RAFTLOCK_AUTH_TOKEN", token.stdout.trim());
+    finish(lock).exits(0);
+    server.run(["lock", "ours", "--ttl=1h"]).exits(0);
+
+    for command in ["unlock", "renew"] {
+        let denied = elsewhere(&server, &format!("{command} theirs")).exits(75);
+        assert!(!denied.stderr.contains("add `--id"), "{denied:?}");
+        denied.complains(&["held by billing/cli-client"]);
+        elsewhere(&server, &format!("{command} ours")).exits(75).complains(&["add `--id"]);
+    }
 }
