@@ -69,19 +69,31 @@ fn a_long_election_timeout_needs_a_unit() {
 #[test]
 fn only_a_new_server_rejects_a_misspelled_variable() {
     let dir = tempfile::tempdir().unwrap();
-    for (name, meant) in
-        [("RAFTLOCK_SEED", "RAFTLOCK_SEEDS"), ("RAFTLOCK_DATADIR", "RAFTLOCK_DATA_DIR")]
-    {
+    for (name, meant) in [
+        ("RAFTLOCK_SEED", "RAFTLOCK_SEEDS"),
+        ("RAFTLOCK_DATADIR", "RAFTLOCK_DATA_DIR"),
+        ("RAFTLOCK_ACL", "RAFTLOCK_AUTH"),
+        ("RAFTLOCK_AUTH_FILE", "RAFTLOCK_AUTH"),
+        ("RAFTLOCK_JOIN", "RAFTLOCK_SEEDS"),
+        ("RAFTLOCK_CLUSTER_NODES", "RAFTLOCK_SEEDS"),
+    ] {
         let mut command = serve(dir.path());
         command.env(name, "x");
         assert!(refusal(command).contains(&format!("did you mean {meant}?")));
     }
 
-    let unrelated =
-        [("RAFTLOCK_VERSION", "1"), ("RAFTLOCK_TAG", "1"), ("RAFTLOCK_SERVICE_HOST", "x")];
+    let unrelated = [
+        ("RAFTLOCK_VERSION", "1"),
+        ("RAFTLOCK_TAG", "1"),
+        ("RAFTLOCK_AUTHOR", "x"),
+        ("RAFTLOCK_SERVICE_HOST", "x"),
+        ("RAFTLOCK_PEERS_SERVICE_HOST", "x"),
+        ("RAFTLOCK_PEERS_PORT", "tcp://10.0.0.7:50052"),
+    ];
     let mut server = Server::with(|serve| _ = serve.envs(unrelated));
     server.stop(libc::SIGTERM);
-    server.start_with(|serve| _ = serve.env("RAFTLOCK_SEED", "x").arg("--remove-dead-after=1M"));
+    let mistakes = [("RAFTLOCK_SEED", "x"), ("RAFTLOCK_ACL", "x")];
+    server.start_with(|serve| _ = serve.envs(mistakes).arg("--remove-dead-after=1M"));
 }
 
 #[test]
