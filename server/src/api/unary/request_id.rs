@@ -4,17 +4,15 @@
 //! have none. Two workers with one `client_id` would then both hold the lock, with the same fencing
 //! token.
 
-use raftlock_proto::v1::{LockRequest, LockResponse, Mode};
+use raftlock_proto::v1::{LockRequest, LockResponse};
 
 use crate::raft::random_u64;
 
 /// Returns whether it has set a request ID. Call this once, before the request is forwarded, so
 /// that resending it to a new leader still counts as a retry.
 pub(super) fn invent_if_missing(request: &mut LockRequest) -> bool {
-    // Two workers may hold a shared lock together anyway. A long poll needs the client's own ID,
-    // and is rejected without one.
-    let is_needed =
-        request.request_id.is_empty() && request.mode() != Mode::Shared && request.answer_ms == 0;
+    // A long poll needs the client's own ID, and is rejected without one.
+    let is_needed = request.request_id.is_empty() && request.answer_ms == 0;
     if is_needed {
         request.request_id = format!("{:016x}", random_u64());
     }

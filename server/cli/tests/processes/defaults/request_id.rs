@@ -5,7 +5,7 @@ use raftlock_harness::batch;
 use raftlock_proto::v1::batch_operation::Operation;
 use raftlock_proto::v1::batch_result::Outcome;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
-use raftlock_proto::v1::{LockRequest, RenewRequest, UnlockRequest};
+use raftlock_proto::v1::{LockRequest, Mode, RenewRequest, UnlockRequest};
 
 use crate::support::Processes;
 
@@ -44,4 +44,26 @@ async fn the_second_of_two_equal_calls_is_denied_on_every_server() {
             outcomes.iter().filter(|one| matches!(one, Outcome::Lock(lock) if lock.success));
         assert_eq!(grants.count(), 1, "{outcomes:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_equal_readers_get_a_grant_each() {
+    let cluster = Processes::start(1, &[]).await;
+    let mut client = RaftLockClient::new(cluster.channel(0).await.unwrap());
+    let reader = LockRequest { mode: Mode::Shared.into(), ..three_fields("catalog") };
+    let writer = LockRequest { client_id: "writer".to_owned(), ..three_fields("catalog") };
+
+    let first = client.lock(reader.clone()).await.unwrap().into_inner();
+    let second = client.lock(reader.clone()).await.unwrap().into_inner();
+    for grant in [first, second] {
+        assert!(!client.lock(writer.clone()).await.unwrap().into_inner().success);
+        let unlock = UnlockRequest {
+            resource_id: reader.resource_id.clone(),
+            client_id: reader.client_id.clone(),
+            fencing_token: grant.fencing_token,
+            ..Default::default()
+        };
+        assert!(client.unlock(unlock).await.unwrap().into_inner().success);
+    }
+    assert!(client.lock(writer).await.unwrap().into_inner().success);
 }
