@@ -199,9 +199,15 @@ impl Processes {
 
     /// Starts an additional server, which joins through the server `seed`. Returns its index.
     pub fn add(&mut self, seed: usize) -> usize {
+        self.add_with(seed, &[])
+    }
+
+    /// Like [`Processes::add`], with additional `flags`.
+    pub fn add_with(&mut self, seed: usize, flags: &[&str]) -> usize {
         let ports = FreePorts::take(2);
         let at = self.servers.len();
-        let flags = ["--seeds", &self.servers[seed].peer.clone()];
+        let seed = self.servers[seed].peer.clone();
+        let flags = [&["--seeds", &seed], flags].concat();
         let (peer, listen) = (&ports.addresses[0], &ports.addresses[1]);
         let server =
             ServerProcess::new(format!("n{}", at + 1), listen, peer, self.dir.path(), &flags);

@@ -387,6 +387,13 @@ pub struct MemberPosition {
     pub matched: Option<u64>,
 }
 
+impl MemberPosition {
+    /// `matched`, unless the member has acknowledged nothing to this leader.
+    pub fn acknowledged(&self) -> Option<u64> {
+        self.matched.filter(|index| *index > 0)
+    }
+}
+
 /// Updates `check`, `leadership` and `fatal` from openraft's metrics, until Raft stops.
 async fn follow(
     raft: Raft,

@@ -2,7 +2,7 @@
 
 use raftlock_harness::cluster::eventually;
 
-use crate::cli_support::{Done, finish, raftlock};
+use crate::cli_support::{Done, dead_endpoint, finish, raftlock};
 use crate::support::Processes;
 
 fn run(cluster: &Processes, line: &str) -> Done {
@@ -42,6 +42,28 @@ async fn an_insecure_single_server_admits_others_only_once_it_has_seeds() {
     cluster.servers[0].args.push(seeds);
     cluster.restart_with(0, None).await;
     assert_eq!(cluster.status(0).await.unwrap().members.len(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn servers_that_the_leader_cannot_reach_never_vote() {
+    let mut cluster = Processes::start(1, &[]).await;
+    for _ in 0..2 {
+        cluster.add_with(0, &["--peer-advertise", &dead_endpoint()]);
+    }
+
+    // The leader would promote them before it marks them dead.
+    let members = eventually("both are dead", async || {
+        let members = cluster.status(0).await?.members;
+        (members.iter().filter(|member| member.state == "dead").count() == 2).then_some(members)
+    });
+    let members = members.await;
+    assert_eq!(members.iter().filter(|member| member.role == "voter").count(), 1, "{members:?}");
+
+    let on_leader = |line: &str| {
+        finish(raftlock(line.split(' ').chain(["--endpoints", &cluster.servers[0].listen])))
+    };
+    on_leader("members remove n1 --force").exits(1).complains(&["no other live member"]);
+    on_leader("lock job").exits(0);
 }
 
 #[test]
