@@ -447,9 +447,14 @@ impl Peer for PeerService {
         request: Request<peer::PingRequest>,
     ) -> Result<Response<peer::PingReply>, Status> {
         let request = request.into_inner();
+        let introduced = members::introduced(request.envelope.as_ref(), request.me.as_ref());
+        if let (Some(envelope), Some((_, sender))) = (&request.envelope, &introduced) {
+            self.0.bootstrap.on_pinged(envelope, sender);
+        }
+
         let member = self.0.member(request.envelope.as_ref()).await?;
         let sender = request.envelope.as_ref().map_or(0, |envelope| envelope.sender);
-        member.members.ask_at(members::introduced(request.envelope.as_ref(), request.me.as_ref()));
+        member.members.ask_at(introduced);
 
         // A sender that is told `removed` treats that as permanent, so the response must never rest
         // on stale state. The sender must be absent from both the applied membership and the latest

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use raftlock::auth_token::is_this_machine;
 
 use super::{Environment, NodeError};
+use crate::cluster::bootstrap::why_stopped;
 use crate::config::{Config, ConfigError};
 use crate::peers::identity::Boot;
 use crate::raft::random_u64;
@@ -44,6 +45,9 @@ pub async fn open_store(config: &Config, environment: &Environment) -> Result<St
 pub fn check_may_restart(store: &Store) -> Result<(), NodeError> {
     if store.value(REMOVED).is_some() {
         return Err(NodeError::Removed);
+    }
+    if let Some(why) = why_stopped(store) {
+        return Err(NodeError::StaleStorage(why));
     }
     let Some(reason) = store.value(STALE) else { return Ok(()) };
 

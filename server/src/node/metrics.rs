@@ -96,7 +96,7 @@ fn server(page: &mut MetricsPage, observed: &Observed) {
     );
     page.gauge(
         "raftlock_other_cluster",
-        "1 on split brain: this server is the only member of its cluster, and another cluster is serving \
+        "1 on split brain: this server is the only voter of its cluster, and another cluster is pinging it, is serving \
          at one of its seeds, or was serving there and this server has not taken over. Otherwise 0.",
         (!status.other_cluster.is_empty()).into(),
     );

@@ -52,6 +52,7 @@ use crate::api::peer::PeerService;
 use crate::api::ports::connection_limits::Gate;
 use crate::auth::Acl;
 use crate::cluster::bootstrap::Bootstrap;
+use crate::cluster::bootstrap::ignore_former_peers;
 use crate::cluster::members::roster::Roster;
 use crate::cluster::members::{MemberEvents, MemberView};
 use crate::config::{Config, ConfigError};
@@ -161,9 +162,9 @@ pub enum NodeError {
     /// Raft stopped because of an invariant violation or a disk failure.
     #[error("Raft stopped: {0}")]
     Raft(String),
-    /// The data directory is stale: a member has seen a newer state of it, or another server is
-    /// running on a copy of it. Restarting does not help, unless the message says so. Empty the
-    /// directory only if the other servers have a quorum.
+    /// The data directory is stale: a member has seen a newer state of it, another server is running
+    /// on a copy of it, or it has replaced a member's lost directory. Restarting does not help,
+    /// unless the message says so. Empty the directory only if the other servers have a quorum.
     #[error("{0}")]
     StaleStorage(String),
     /// Another server of the cluster is running a release that is too old to work with this one.
@@ -270,6 +271,9 @@ impl Node {
         let tls = NodeTls::open(&config, thread_count.max(1))?;
         let acl = Acl::open(&config, environment.clock.clone())?;
         let store = open_store(&config, &environment).await?;
+        if config.bootstrap_expect == Some(1) {
+            ignore_former_peers(&store).await?;
+        }
         check_may_restart(&store)?;
 
         let listen_net = environment.net.clone();

@@ -78,6 +78,7 @@ use std::time::Duration;
 
 use raftlock_proto::peer::{self, Proposal};
 
+pub use former_peers::{ignore_former_peers, why_stopped};
 pub use promise::Bootstrap;
 
 use crate::peers::identity::ClusterId;
@@ -93,6 +94,8 @@ pub struct BootstrapPlan {
     pub expect: Option<usize>,
     /// Whether to listen for a former cluster before bootstrapping; see `former_peers.rs`.
     pub listens_first: bool,
+    /// Whether to keep listening afterward.
+    pub keeps_listening: bool,
     /// How long after startup this server waits before it takes part in a bootstrap, because
     /// clients of a previous cluster may still hold locks. Also the wait before a takeover after a
     /// split brain, see `sole_member.rs`.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 use raftlock_proto::peer::{self, HelloReply, Proposal};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use super::wire_member;
 use crate::config::MEMBERS_MAX;
@@ -48,6 +48,8 @@ pub struct Bootstrap {
     writing: tokio::sync::Mutex<()>,
     /// Notified once this server belongs to a cluster.
     pub(super) changed: Notify,
+    /// The address and name of the server that last pinged this one from another cluster.
+    pub(super) caller: watch::Sender<String>,
 }
 
 #[derive(Debug, Default)]
@@ -73,6 +75,8 @@ struct PromiseState {
     /// During a split brain, the seed address and member name of the other cluster. Set only in a
     /// single-server cluster.
     other_cluster: Option<String>,
+    /// Like `other_cluster`, for a cluster that is calling this server (`former_peers.rs`).
+    former_peer: Option<String>,
     /// If `other_cluster` is gone, the reason why this server has not started serving in its
     /// place yet.
     takeover: Option<String>,
@@ -129,6 +133,7 @@ impl Bootstrap {
             state,
             writing: tokio::sync::Mutex::default(),
             changed: Notify::new(),
+            caller: watch::Sender::default(),
         }))
     }
 
@@ -161,6 +166,10 @@ impl Bootstrap {
         lock(&self.state).other_cluster = other;
     }
 
+    pub(super) fn note_former_peer(&self, caller: Option<String>) {
+        lock(&self.state).former_peer = caller;
+    }
+
     pub(super) fn note_takeover(&self, why_not_yet: Option<String>) {
         lock(&self.state).takeover = why_not_yet;
     }
@@ -171,10 +180,11 @@ impl Bootstrap {
         lock(&self.state).takeover.clone()
     }
 
-    /// During a split brain, the seed address and member name of the other cluster. Set only in a
-    /// single-server cluster.
+    /// During a split brain, the address and name of a member of the other cluster. Set only in a
+    /// cluster with one voter.
     pub fn other_cluster(&self) -> Option<String> {
-        lock(&self.state).other_cluster.clone()
+        let state = lock(&self.state);
+        state.other_cluster.clone().or_else(|| state.former_peer.clone())
     }
 
     /// This server's active promise, which may be for its own proposal.

@@ -38,7 +38,7 @@ impl Bootstrap {
         clock: &dyn Clock,
     ) -> Result<BootstrapOutcome, StoreError> {
         if plan.listens_first && self.cluster().is_none() {
-            self.listen_for_former_peers().await?;
+            self.listen_for_former_peers(plan).await?;
         }
 
         let mut log_timer = tokio::time::interval(LOG_EVERY);

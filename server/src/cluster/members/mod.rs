@@ -82,8 +82,8 @@ impl Liveness {
     }
 }
 
-/// The id and addresses reported by the sender of a ping or a ping response. Call this only after
-/// `PeerGuard` has verified the sender's identity.
+/// The id and addresses reported by the sender of a ping or a ping response. Use them as a
+/// member's only after `PeerGuard` has verified the sender's identity.
 pub(crate) fn introduced(
     sender: Option<&peer::Envelope>,
     node: Option<&peer::Node>,

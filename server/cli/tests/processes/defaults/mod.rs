@@ -4,6 +4,7 @@
 mod background_tasks;
 mod data_dir;
 mod disks;
+mod late_peers;
 mod membership;
 mod mistakes;
 mod owner;
