@@ -16,10 +16,17 @@ fn hold_needs_an_open_stdin() {
 #[test]
 fn a_command_is_not_taken_for_the_lock_name() {
     let server = Server::start();
-    for line in ["once --every 1d -- env echo", "run -- env echo"] {
+    for line in ["once --every 1d -- env echo", "once --every 1d env echo", "run -- env echo"] {
         server.run(line.split(' ')).exits(2).complains(&["put the lock name before `--`"]);
     }
-    server.run("once sh --every 1d -- true".split(' ')).exits(0);
+    for line in [
+        "once sh --every 1d -- echo ran",
+        "once --every 1d env -- echo ran",
+        "once ls --every 1d echo ran",
+        "run cat echo ran",
+    ] {
+        assert_eq!(server.run(line.split(' ')).exits(0).stdout, "ran\n");
+    }
 }
 
 #[test]
