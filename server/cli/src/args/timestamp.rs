@@ -28,6 +28,13 @@ fn parse_at(text: &str, now_ms: i64) -> Result<i64, String> {
         return Err("a number means seconds ago, not a Unix time or a date; write a time such as 2026-01-31T02:13:00".to_owned());
     }
 
+    // `0200` and `02.00` look like times of day.
+    if let [b'0', b'0'..=b'9', ..] = text.as_bytes()
+        && text.parse::<f64>().is_ok()
+    {
+        return Err("a number means seconds ago; write a time of day as 02:00".to_owned());
+    }
+
     let ago = values::duration(text).map_err(|_| {
         "expected a duration such as 24h, or a time such as 02:13, 2026-01-31 or 2026-01-31T02:13:00+01:00; \
          times are in UTC unless they have a numeric offset"
@@ -73,6 +80,9 @@ mod tests {
         assert_eq!(ago("2026-03-02"), Ok(10 * HOUR));
         assert_eq!(ago("24h"), Ok(DAY_MS));
         assert_eq!(ago("90"), Ok(90_000));
+        assert_eq!(ago("0"), Ok(0));
+        assert_eq!(ago("0.5"), Ok(500));
+        assert_eq!(ago("05m"), Ok(300_000));
     }
 
     #[test]

@@ -49,6 +49,10 @@ fn an_ambiguous_time_is_rejected() {
         let line = format!("once job --every 1d --started-at {time} -- true");
         server.run(line.split(' ')).exits(2).complains(&["not a Unix time"]);
     }
+    for time in ["0200", "02.00"] {
+        let line = format!("once job --every 1d --started-at {time} -- true");
+        server.run(line.split(' ')).exits(2).complains(&["02:00"]);
+    }
     server.run("once job --every 1month -- true".split(' ')).exits(0);
 }
 
