@@ -1,8 +1,9 @@
-//! `check`, `serve --config` and `cert`, given the wrong file or directory.
+//! `check`, `serve --config`, `cert` and `token`, given an unexpected file or directory.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 
-use crate::cli_support::{Done, finish, raftlock};
+use crate::cli_support::{Done, finish, raftlock, sh};
 use crate::support::tested_binary;
 
 fn in_dir(dir: &tempfile::TempDir, line: &str) -> Done {
@@ -56,4 +57,21 @@ fn an_auth_token_file_may_start_with_a_byte_order_mark() {
         (crate::cli_support::Server::start(), tempfile::NamedTempFile::new().expect("a file"));
     fs::write(&file, "\u{feff}rlk_0a1b2c3d\r\n").expect("written");
     server.run(["lock", "a", "--auth-token-file", file.path().to_str().expect("UTF-8")]).exits(0);
+}
+
+#[test]
+fn token_restricts_only_an_empty_file_that_every_user_can_read() {
+    let dir = tempfile::tempdir().expect("a directory");
+    for (name, prepare, mode) in [
+        ("new", ":", 0o600),
+        ("for-group", "touch $0; chmod 640 $0", 0o640),
+        ("app.env", "printf TOKEN= > $0", 0o644),
+    ] {
+        let mut script = sh(&format!("umask 022; {prepare}; raftlock token app >> $0"));
+        script.arg(name).current_dir(&dir);
+        finish(script).exits(0);
+
+        let file = fs::metadata(dir.path().join(name)).expect("written");
+        assert_eq!(file.permissions().mode() & 0o777, mode, "{name}");
+    }
 }

@@ -15,8 +15,8 @@ Examples:
 /// Generate an auth token for a client.
 ///
 /// Prints the auth token to stdout, and the matching entry for the servers' ACL file to stderr. The
-/// entry contains only a hash of the auth token. If stdout is a file, only its owner can read
-/// it afterwards.
+/// entry contains only a hash of the auth token. If stdout is an empty file that every user
+/// can read, restricts it to its owner.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
@@ -35,13 +35,20 @@ pub fn execute(args: &Args) -> Result<(), Failure> {
     print::line(token)
 }
 
-/// A shell creates the file for `> FILE` so that every user can read it.
+/// A shell creates the file for `> FILE` so that every user can read it. Any other mode, and that
+/// of a file with contents, was chosen for the file's readers.
 #[cfg(unix)]
 fn restrict_stdout() {
     use rustix::fs::{FileType, Mode, fchmod, fstat};
     let stdout = std::io::stdout();
-    let is_file = fstat(&stdout).is_ok_and(|file| FileType::from_raw_mode(file.st_mode).is_file());
-    if is_file && let Err(error) = fchmod(&stdout, Mode::RUSR | Mode::WUSR) {
+    let Ok(file) = fstat(&stdout) else { return };
+
+    let is_new = FileType::from_raw_mode(file.st_mode).is_file() && file.st_size == 0;
+    let is_public = Mode::from_raw_mode(file.st_mode).contains(Mode::ROTH);
+    if is_new
+        && is_public
+        && let Err(error) = fchmod(&stdout, Mode::RUSR | Mode::WUSR)
+    {
         print::aside(format_args!("warning: cannot restrict the file to its owner: {error}"));
     }
 }
