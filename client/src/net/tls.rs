@@ -14,14 +14,16 @@ mod pem;
 mod revocation;
 pub(crate) mod settings;
 
-use std::fmt::Display;
+use std::fmt::{self, Display};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures_util::TryStreamExt;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
+pub use tokio_rustls::rustls::ClientConfig as TlsConfig;
 use tokio_rustls::rustls::client::{Resumption, WebPkiServerVerifier};
 use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::pki_types::{
@@ -30,12 +32,11 @@ use tokio_rustls::rustls::pki_types::{
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::version::TLS13;
-use tokio_rustls::rustls::{
-    AlertDescription, CertificateError, ClientConfig as TlsConfig, Error, RootCertStore,
-};
+use tokio_rustls::rustls::{AlertDescription, CertificateError, Error, RootCertStore};
+use tokio_util::io::{ReaderStream, StreamReader};
 
 use crate::system::address::host_of;
-use crate::system::environment::{Connection, Dial};
+use crate::system::environment::{ConnectTarget, Connection, Dial};
 
 /// The ALPN name of HTTP/2 (RFC 9113, 3.2).
 pub const HTTP2: &[u8] = b"h2";
@@ -273,6 +274,13 @@ struct Loaded<C> {
     rejection: Option<String>,
 }
 
+/// Omits the files, which contain a private key.
+impl<C> fmt::Debug for TlsDirectory<C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TlsDirectory").field("path", &self.path).finish_non_exhaustive()
+    }
+}
+
 /// A reload failed, so the previous files stay in use.
 #[derive(Debug)]
 pub struct FilesRejected {
@@ -320,6 +328,12 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
         }
 
         self.in_use()
+    }
+
+    /// Why the last reload has failed, if it has.
+    pub fn reload_failure(&self) -> Option<String> {
+        let error = self.loaded().rejection.clone()?;
+        Some(format!("cannot reload the certificates in {}: {error}", self.path.display()))
     }
 
     /// The configuration from the last valid files.
@@ -386,27 +400,53 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
 }
 
 /// Wraps the connections from `dial` in TLS. The server's certificate must be valid for the
-/// endpoint's host.
+/// endpoint's host. While the directory cannot be reloaded, TLS errors say so.
 pub fn over(dial: Dial, directory: Arc<TlsDirectory<TlsConfig>>) -> Dial {
-    over_with(dial, move || {
+    Arc::new(move |target| {
+        let dial = dial.clone();
         let directory = directory.clone();
-        async move { directory.current().await }
+        Box::pin(async move {
+            let config = directory.current().await;
+            let connected = dial_with(&dial, target, config).await;
+            match directory.reload_failure() {
+                Some(failure) => with_cause(connected, failure),
+                None => connected,
+            }
+        })
     })
 }
 
-/// Like [`over`], but calls `config` to get the configuration for each connection.
-fn over_with<F>(dial: Dial, config: impl Fn() -> F + Send + Sync + 'static) -> Dial
-where
-    F: Future<Output = Arc<TlsConfig>> + Send + 'static,
-{
+/// Adds `cause` to a TLS error of the handshake or of a later read, which is where the rejection of
+/// our certificate appears.
+fn with_cause(connected: io::Result<Connection>, cause: String) -> io::Result<Connection> {
+    let explain = move |error| match in_words(error) {
+        error if error.kind() == io::ErrorKind::InvalidData => {
+            io::Error::new(error.kind(), format!("{error}; {cause}"))
+        }
+        error => error,
+    };
+
+    let (reads, writes) = tokio::io::split(connected.map_err(&explain)?);
+    let reads = StreamReader::new(ReaderStream::new(reads).map_err(explain));
+    Ok(Box::new(tokio::io::join(reads, writes)))
+}
+
+/// Like [`over`], with a configuration that never changes.
+fn over_with(dial: Dial, config: Arc<TlsConfig>) -> Dial {
     Arc::new(move |target| {
         let dial = dial.clone();
-        let config = config();
-        Box::pin(async move {
-            let name = server_name(&target.name)?;
-            connect(dial(target).await?, config.await, name).await
-        })
+        let config = config.clone();
+        Box::pin(async move { dial_with(&dial, target, config).await })
     })
+}
+
+async fn dial_with(
+    dial: &Dial,
+    target: ConnectTarget,
+    config: Arc<TlsConfig>,
+) -> io::Result<Connection> {
+    let name = server_name(&target.name)?;
+    connect(dial(target).await?, config, name).await
 }
 
 /// Extracts the host from `host:port`, in the form that certificates use.

@@ -5,7 +5,7 @@ use std::fmt;
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::address::host_of;
 
@@ -19,6 +19,7 @@ pub const TOKEN_BYTES_MAX: usize = 15 * 1024;
 pub struct AuthToken {
     source: TokenSource,
     has_tls: bool,
+    read_failure: Arc<Mutex<Option<String>>>,
 }
 
 /// Where the auth token comes from.
@@ -38,7 +39,16 @@ pub enum TokenSource {
 impl AuthToken {
     /// Set `has_tls` if all of the client's connections use TLS.
     pub fn new(source: TokenSource, has_tls: bool) -> AuthToken {
-        AuthToken { source, has_tls }
+        AuthToken { source, has_tls, read_failure: Arc::default() }
+    }
+
+    /// Why the file could not be read the last time that this auth token or a clone tried.
+    pub fn reload_failure(&self) -> Option<String> {
+        self.read_failure().clone()
+    }
+
+    fn read_failure(&self) -> MutexGuard<'_, Option<String>> {
+        self.read_failure.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the `authorization` header value for a connection to `address`. Rereads the file on
@@ -59,9 +69,9 @@ impl AuthToken {
                 let (path, read) = (path.clone(), *read);
                 let read = crate::system::blocking::run(move || read(&path)).await?;
                 // Omit the path, which may be an auth token that was set there by mistake.
-                read.map_err(|error| {
-                    io::Error::other(format!("cannot read auth token file: {error}"))
-                })?
+                let read = read.map_err(|error| format!("cannot read auth token file: {error}"));
+                *self.read_failure() = read.as_ref().err().cloned();
+                read.map_err(io::Error::other)?
             }
         };
 

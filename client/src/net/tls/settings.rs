@@ -64,7 +64,7 @@ impl TlsSettings {
         let config = TlsFiles { ca, system_roots, chain, key, revoked: None }.client_config();
         let config =
             config.map_err(|error| io::Error::other(format!("invalid PEM data for {error}")))?;
-        Ok(over_with(dial, move || std::future::ready(config.clone())))
+        Ok(over_with(dial, config))
     }
 }
 

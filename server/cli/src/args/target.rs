@@ -3,12 +3,13 @@
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
 use raftlock::auth_token::{AuthToken, TOKEN_BYTES_MAX, TokenSource};
 use raftlock::environment::ClientEnvironment;
-use raftlock::tls::{self, TlsDirectory, TlsFiles};
+use raftlock::tls::{self, TlsConfig, TlsDirectory, TlsFiles};
 use raftlock::{Client, ClientBuilder};
 use raftlock_server::auth::TOKEN_PREFIX;
 use raftlock_server::host;
@@ -53,7 +54,7 @@ pub struct Target {
     /// otherwise cli-client.
     ///
     /// Anyone who passes the same owner name can renew and release the locks that you acquired
-    /// with `lock`. Without --id, only commands in the same session on the same host can.
+    /// with `lock`. Without --id, only commands in the same session on the same host or container can.
     ///
     /// `run`, `once` and `elect` pass the owner name to their command in RAFTLOCK_ID.
     #[arg(
@@ -73,6 +74,8 @@ pub struct Target {
     /// Opens the connections, over TLS if `--tls` is set.
     #[arg(skip = ClientEnvironment::production())]
     pub environment: ClientEnvironment,
+    #[arg(skip)]
+    certificates: Option<Arc<TlsDirectory<TlsConfig>>>,
 }
 
 /// Hides the global flags in the help of `serve`, which uses none of them and has its own `--tls`.
@@ -127,17 +130,26 @@ impl Target {
         let token = self.token()?;
         let mut environment = self.environment;
         environment.resolve = environment.resolve.map(raftlock_server::cached_resolver);
+        let mut certificates = None;
         if let Some(directory) = &self.tls {
             let directory = TlsDirectory::open(directory, TlsFiles::client_config);
             let directory = directory.map_err(|error| Failure::Usage(format!("--tls {error}")))?;
-            environment.dial = tls::over(environment.dial, directory);
+            environment.dial = tls::over(environment.dial, directory.clone());
+            certificates = Some(directory);
         }
         environment.auth_token = token.map(|token| AuthToken::new(token, has_tls));
 
         let has_id =
             matches.value_source("id").is_some_and(|source| source != ValueSource::DefaultValue);
         let is_named = has_host_or_port || is_given("endpoints");
-        Ok(Target { endpoints, has_id, is_named, environment, ..self })
+        Ok(Target { endpoints, has_id, is_named, environment, certificates, ..self })
+    }
+
+    /// Why the auth token or the certificates could not be reloaded, if the last attempt has failed.
+    #[cfg(unix)]
+    pub fn reload_failure(&self) -> Option<String> {
+        let of_token = self.environment.auth_token.as_ref().and_then(AuthToken::reload_failure);
+        of_token.or_else(|| self.certificates.as_ref()?.reload_failure())
     }
 
     /// The auth token to send. A token file is validated here, because a missing file would later

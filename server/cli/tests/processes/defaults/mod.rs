@@ -8,5 +8,6 @@ mod late_peers;
 mod membership;
 mod mistakes;
 mod owner;
+mod reloads;
 mod request_id;
 mod snapshots;
