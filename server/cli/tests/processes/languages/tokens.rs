@@ -1,7 +1,9 @@
-//! How clients handle expiring JWTs, signing key rotation, and rejected auth tokens.
+//! How clients handle expiring JWTs, the rotation of auth tokens and signing keys, and rejected auth
+//! tokens.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::Write;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use raftlock_harness::cluster::eventually;
@@ -9,8 +11,52 @@ use raftlock_harness::issuer::{ISSUER, SigningKey, claims, publish, unix_now};
 
 use super::driver::{Driver, sdk, waiters};
 use super::failures::are_renewed;
+use crate::cli_support::{Done, Server, finish, raftlock, until};
 use crate::jwt::IssuerFiles;
 use crate::jwt::rotation::TokenRotation;
+
+/// The manual's steps. `tests/external/frameworks` runs them as root, for another user's service.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/conformance/run"]
+async fn rotating_an_auth_token_loses_no_lock() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let [acl, token_file] = ["auth.toml", "app.token"].map(|name| dir.path().join(name));
+    let replace = |path: &Path, text: &str| {
+        fs::write(dir.path().join("new"), text).expect("written");
+        fs::rename(dir.path().join("new"), path).expect("renamed");
+    };
+    let [old, new] = [(); 2].map(|()| finish(raftlock(["token", "app"])).exits(0));
+    let accept = |tokens: &[&Done]| {
+        let hashes =
+            Vec::from_iter(tokens.iter().filter_map(|token| token.stderr.split('"').nth(1)));
+        let anonymous = "[anonymous]\nobserve = true\nread = ['*']\n";
+        replace(&acl, &format!("{anonymous}[app]\ntokens = {hashes:?}\nlock = ['*']\n"));
+    };
+
+    accept(&[&old]);
+    replace(&token_file, &old.stdout);
+    let server = Server::with(|serve| _ = serve.arg("--auth").arg(&acl));
+    let is_accepted = |token: &Done| {
+        let mut get = server.command(["get", "job"]);
+        get.env("RAFTLOCK_AUTH_TOKEN", token.stdout.trim());
+        finish(get).code == Some(0)
+    };
+    let mut driver =
+        Driver::with(&server.address, &[("RAFTLOCK_AUTH_TOKEN_FILE", &token_file)]).await;
+    let token = driver.number("job", "lock job ttl=10000", "held").await;
+
+    accept(&[&old, &new]);
+    until("the server accepts the new auth token", || is_accepted(&new));
+    replace(&token_file, &new.stdout);
+    accept(&[&new]);
+    until("the server rejects the old auth token", || !is_accepted(&old));
+
+    let held_ms = || server.run(["get", "job", "--json"]).json()["holders"][0]["held_ms"].as_u64();
+    let rotated_ms = held_ms().expect("it is held");
+    // A server may take five more seconds to close a stream with the old auth token.
+    until("a whole TTL has passed", || held_ms().expect("it is held") > rotated_ms + 15_000);
+    driver.still_holds(&[("job".to_owned(), token)]).await;
+}
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
