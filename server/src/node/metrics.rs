@@ -230,8 +230,8 @@ fn lock_table(page: &mut MetricsPage, status: &StatusResponse) {
     );
     page.gauge_if_known(
         "raftlock_last_token",
-        "Most recent fencing token. Each grant increases it by one. Absent until known. Nearly the same \
-         on all servers: aggregate with `max`.",
+        "Most recent fencing token. It can jump when the leader changes, so use `raftlock_grants_total` \
+         for rates. Absent until known. Nearly the same on all servers: aggregate with `max`.",
         status.last_token as f64,
     );
     page.gauge(

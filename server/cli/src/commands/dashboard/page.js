@@ -153,10 +153,14 @@ function connect(view) {
   }
 }
 
-/** Tokens rise by one with each grant. */
+/** Fencing tokens rise by one with each grant, but can jump before a new leader serves. */
 function grantsPerSecond(view) {
-  const now = Date.now(), tokens = view.servers.map(server => +server.last_token || 0);
-  state.tokens = [...state.tokens.filter(([time]) => time > now - 12_000), [now, Math.max(0, ...tokens)]];
+  const now = Date.now();
+  const [newest] = view.servers.filter(server => server.ready).sort((a, b) => b.last_token - a.last_token);
+  if (!newest) return null;
+
+  const recent = state.tokens.filter(([time, , term]) => time > now - 12_000 && term === newest.term);
+  state.tokens = [...recent, [now, +newest.last_token, newest.term]];
   const [[began, first], [ended, last]] = [state.tokens[0], state.tokens.at(-1)];
   return first && last >= first && ended > began ? 1000 * (last - first) / (ended - began) : null;
 }
