@@ -6,6 +6,8 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"encoding/base64"
+	"encoding/binary"
 	"errors"
 	"regexp"
 	"slices"
@@ -190,7 +192,7 @@ func (q *acquisition) try(ctx context.Context, name string) (*lease, error) {
 
 // request acquires one lock, using the same request ID for all attempts.
 func (q *acquisition) request(ctx context.Context, name string, waits bool) (*lease, error) {
-	l := q.newLease(name, rand.Text())
+	l := q.newLease(name, newRequestID())
 	e := q.cluster.newExchange(ctx, "Lock")
 	defer e.close()
 	if waits {
@@ -319,4 +321,13 @@ func (q *acquisition) ask(
 func mayHaveRun(err error) bool {
 	refused := refusal(err)
 	return err != nil && !errors.As(err, new(unsentError)) && refused.Unwrap() == nil
+}
+
+// newRequestID includes the clock, because machines that are restored from one snapshot can draw
+// the same random numbers.
+func newRequestID() string {
+	var id [19]byte
+	rand.Read(id[:11])
+	binary.BigEndian.PutUint64(id[11:], uint64(time.Now().UnixNano()))
+	return base64.RawURLEncoding.EncodeToString(id[:])
 }

@@ -91,14 +91,14 @@ final class Lease {
         ttl = terms.ttl();
         length = ttl;
         renews = terms.renews();
-        key =
-                Map.of(
-                        "resourceId",
-                        name,
-                        "clientId",
-                        client.owner,
-                        "requestId",
-                        UUID.randomUUID().toString());
+        key = Map.of("resourceId", name, "clientId", client.owner, "requestId", newRequestId());
+    }
+
+    /** Includes the clock, because copies of one process snapshot may draw the same numbers. */
+    private static String newRequestId() {
+        var random = UUID.randomUUID();
+        long low = random.getLeastSignificantBits() ^ System.nanoTime();
+        return new UUID(random.getMostSignificantBits(), low).toString();
     }
 
     /** Records the lease version of a renewal that the acquisition has made. */

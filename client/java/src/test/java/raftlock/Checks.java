@@ -98,6 +98,7 @@ final class Checks {
         suites.add(ClockChecks.class);
         suites.add(ReadmeChecks.class);
         suites.add(RedeployChecks.class);
+        suites.add(SnapshotChecks.class);
         suites.add(TimeoutChecks.class);
         if (Runtime.version().feature() >= 21) {
             suites.add(VirtualThreadChecks.class);
