@@ -32,6 +32,10 @@ func init() {
 	}
 }
 
+// stubReleaseWait is how long a stub's Close waits for the release of a lock from Client.Lock. It
+// is short, because many tests never release theirs.
+const stubReleaseWait = time.Second
+
 // stubBackend delegates acquisitions to raftlocktest. Everything else succeeds.
 type stubBackend struct{ stub seam.Cluster }
 

@@ -78,9 +78,18 @@ func (l *Lock) onClose() {
 
 	// Such a lock may be meant to expire, so Close does not wait for its release.
 	if !isHeld || l.noAutoRenew {
-		l.counted = &l.client.expiring
-		l.counted.Add(1)
-		l.client.users.Done()
+		l.exemptFromClose()
+		return
+	}
+
+	if _, isStub := l.client.backend.(stubBackend); isStub {
+		time.AfterFunc(stubReleaseWait, func() {
+			l.mu.Lock()
+			defer l.mu.Unlock()
+			if l.isLeased {
+				l.exemptFromClose()
+			}
+		})
 	}
 }
 
@@ -121,6 +130,13 @@ func (l *Lock) rejection(name, message string) *LostError {
 }
 
 // Callers of the methods below must hold l.mu.
+
+// exemptFromClose lets Close return before the lock is released.
+func (l *Lock) exemptFromClose() {
+	l.counted = &l.client.expiring
+	l.counted.Add(1)
+	l.client.users.Done()
+}
 
 // callContext returns the context for renewals and updates, which is canceled when the hold ends.
 // Unlike [Lock.Context], it is not canceled by the caller's context, nor by Close while work runs.

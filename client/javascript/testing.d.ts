@@ -11,6 +11,8 @@ import { Client, ClientOptions, LossReason } from "./types.js";
  *
  * Leases and `maxHold` run on the real clock, so fake timers do not advance them reliably. To
  * simulate an expired lease, call `lose`.
+ *
+ * `close` waits only 1 second for the release of a lock from `lock` or `tryLock`.
  */
 export class StubClient extends Client {
   /** Ignores the connection options and the environment. */

@@ -77,6 +77,34 @@ func TestFencingTokensIncreaseAcrossStubs(t *testing.T) {
 	}
 }
 
+func TestStubClosesPromptlyWithALockHeld(t *testing.T) {
+	stub := raftlocktest.NewStub(raftlock.Config{})
+	lock, err := stub.Lock(t.Context(), "a")
+	wantError(t, err, nil)
+
+	began := time.Now()
+	stub.Close()
+	if took := time.Since(began); took >= 5*time.Second {
+		t.Fatalf("Close took %v", took)
+	}
+	wantError(t, lock.Release(), nil)
+}
+
+func TestStubCloseWaitsForAHolderThatStops(t *testing.T) {
+	stub := raftlocktest.NewStub(raftlock.Config{})
+	lock, err := stub.Lock(t.Context(), "a")
+	wantError(t, err, nil)
+	context.AfterFunc(lock.Context(), func() {
+		time.Sleep(10 * time.Millisecond) // the holder's cleanup
+		lock.Release()
+	})
+
+	stub.Close()
+	if stub.IsHeld("a") {
+		t.Fatal("Close returned before the release")
+	}
+}
+
 func TestServerIsRealAndIgnoresTheApplicationsSettings(t *testing.T) {
 	t.Setenv("RAFTLOCK_CONFIG", filepath.Join(t.TempDir(), "missing"))
 	t.Setenv("NODE_ID", "web-1")

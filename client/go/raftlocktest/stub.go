@@ -78,7 +78,8 @@ func (s *Stub) IsHeld(name string) bool {
 	return false
 }
 
-// Close is like [raftlock.Client.Close]. When it returns, the hook has received all events.
+// Close is like [raftlock.Client.Close], but waits only 1 second for the release of a lock from
+// Lock or TryLock. When it returns, the hook has received all events.
 func (s *Stub) Close() error { return s.close() }
 
 // lastToken is shared by all stubs, because a fenced resource can outlive one test's stub.

@@ -58,6 +58,25 @@ describe("the stub", TOGETHER, () => {
     assert.deepEqual([tokens.length, tokens[0] < tokens[1]], [2, true]);
   });
 
+  it("closes promptly with a lock held", async () => {
+    const stub = new StubClient();
+    const lock = await stub.lock("a");
+
+    const began = performance.now();
+    await stub.close();
+    assert.ok(performance.now() - began < 4900);
+    await lock.release();
+  });
+
+  it("waits in close for a holder that stops", async () => {
+    const stub = new StubClient();
+    const lock = await stub.lock("a");
+    lock.signal.addEventListener("abort", () => setTimeout(() => lock.release(), 10));
+
+    await stub.close();
+    assert.equal(stub.isHeld("a"), false);
+  });
+
   it("has higher fencing tokens than an earlier stub", async () => {
     const nextToken = () => new StubClient().using("a", (_, { token }) => token);
     assert.ok((await nextToken()) < (await nextToken()));

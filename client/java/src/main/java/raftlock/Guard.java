@@ -17,6 +17,9 @@ import java.util.function.Consumer;
  * interrupt is sent once {@code close} has been called. Guards are thread-safe.
  */
 public final class Guard implements AutoCloseable {
+    /** How long closing a stub waits for an asynchronous guard, which a test may never close. */
+    private static final long STUB_RELEASE_WAIT = 1_000;
+
     /**
      * Describes the revocation of a lock.
      *
@@ -528,7 +531,12 @@ public final class Guard implements AutoCloseable {
             // The holder itself is closing the client, and must not wait for its own release.
             return;
         }
-        client.finishBeforeClose(released);
+
+        var awaited = released.copy();
+        if (hold.options.isAsync && client.cluster.isStub()) {
+            Background.at(Background.now() + STUB_RELEASE_WAIT, () -> awaited.complete(null));
+        }
+        client.finishBeforeClose(awaited);
         interrupt();
     }
 

@@ -116,6 +116,7 @@ public final class RaftLockStub implements LockClient {
         throw unsupported("watchAll");
     }
 
+    /** Like {@link RaftLock#close}, but waits only 1 second for an asynchronous guard. */
     @Override
     public void close() {
         client.close();

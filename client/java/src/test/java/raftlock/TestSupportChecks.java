@@ -38,6 +38,16 @@ final class TestSupportChecks {
         }
     }
 
+    static void theStubClosesPromptlyWithALockHeld(FakeServer unused) throws Exception {
+        var stub = new RaftLockStub();
+        stub.lock("a").acquire();
+        stub.lock("b").acquireAsync().get();
+
+        long began = Background.now();
+        stub.close();
+        equal(true, Background.now() - began < Call.CALL_TIMEOUT);
+    }
+
     static void theHookHasSeenALossWhenTheStubReturns(FakeServer unused) throws Exception {
         var losses = new AtomicInteger();
         var stub =
