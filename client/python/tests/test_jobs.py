@@ -95,6 +95,24 @@ def test_a_client_is_skipped_after_its_own_run(servers: Cluster, name: str, kind
     until("the skip is logged", lambda: "late or retried" in caplog.text)
 
 
+@pytest.mark.parametrize("kind", ["Client", "AsyncClient"])
+@pytest.mark.parametrize("min_gap", [None, timedelta(hours=20)])
+def test_a_coalesced_run_is_logged(
+    client: raftlock.Client, name: str, kind: str, min_gap: timedelta | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Yesterday's run and today's wait behind a slow one. Today's is due, but yesterday's does the work for both."""
+    yesterday = datetime.now(UTC) - timedelta(days=1)
+    with ThreadPoolExecutor(2) as pool, client.lock(name):
+        first = pool.submit(every, kind, name, "ann", min_gap=min_gap, started_at=yesterday)
+        until("the first run waits", lambda: client.get(name).waiters)
+        second = pool.submit(every, kind, name, "bob", min_gap=min_gap)
+        # A run that arrives in the same millisecond as the grant is not coalesced.
+        until("both runs have waited", lambda: sum(waiter.waiting > 0 for waiter in client.get(name).waiters) == 2)
+
+    assert first.result() and not second.result()
+    until("the skip is logged", lambda: "job skipped" in caplog.text)
+
+
 def test_a_scheduled_time_in_the_future_counts_as_now(servers: Cluster, name: str) -> None:
     assert every("Client", name, "ann")
     assert not every("Client", name, "ann", started_at=datetime.now(UTC) + timedelta(days=2))
