@@ -30,6 +30,9 @@ func init() {
 		}
 		return c, err
 	}
+	seam.NewWithoutDefaults = func(config any) (any, error) {
+		return newWithoutDefaults(config.(Config))
+	}
 }
 
 // stubReleaseWait is how long a stub's Close waits for the release of a lock from Client.Lock. It

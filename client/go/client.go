@@ -66,8 +66,9 @@ type Locker interface {
 
 // New returns a client that connects on first use. If config is invalid, the error wraps
 // [ErrInvalid].
-func New(config Config) (*Client, error) {
-	config = config.withDefaults()
+func New(config Config) (*Client, error) { return newWithoutDefaults(config.withDefaults()) }
+
+func newWithoutDefaults(config Config) (*Client, error) {
 	if err := checkText("Config.Owner", config.Owner, ownerBytesMax); err != nil {
 		return nil, err
 	}

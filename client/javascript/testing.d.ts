@@ -38,7 +38,10 @@ export class StubClient extends Client {
 
 /** A running `raftlock serve`. */
 export interface TestServer {
-  /** The server's `host:port`, to pass to `new Client`. */
+  /**
+   * The server's `host:port`, to pass to `new Client`. The server does not use TLS, so also pass
+   * `{ tls: "", authToken: "" }`, which overrides the environment.
+   */
   readonly endpoint: string;
   /**
    * Terminates the server and deletes its data. Close your clients first. Also happens when Node

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"raftlock"
+	"raftlock/internal/seam"
 )
 
 // startLimit is generous, because test machines are often overloaded.
@@ -26,7 +27,8 @@ var loopbacks = []string{"127.0.0.1:0", "[::1]:0"}
 
 // Server is a single `raftlock serve` process on loopback, with its data in a temporary directory.
 type Server struct {
-	// Endpoint is the address for [raftlock.Config.Endpoints]. The server does not use TLS.
+	// Endpoint is the address for [raftlock.Config.Endpoints]. The server does not use TLS, so
+	// clear RAFTLOCK_TLS before you create a client, for example with [testing.T.Setenv].
 	Endpoint string
 
 	directory string
@@ -133,13 +135,16 @@ func readEndpoint(log io.Reader) (string, error) {
 }
 
 func (s *Server) awaitLeader(ctx context.Context) error {
-	client, err := raftlock.New(
-		raftlock.Config{Endpoints: "http://" + s.Endpoint, ConnectTimeout: startLimit},
+	// The credentials in the environment are meant for the application's cluster.
+	created, err := seam.NewWithoutDefaults(
+		raftlock.Config{Endpoints: s.Endpoint, Owner: "raftlocktest", ConnectTimeout: startLimit},
 	)
 	if err != nil {
 		return err
 	}
+	client := created.(*raftlock.Client)
 	defer client.Close()
+
 	_, err = client.Get(ctx, "raftlocktest")
 	return err
 }

@@ -2,6 +2,7 @@ package raftlocktest
 
 import (
 	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 )
@@ -20,4 +21,16 @@ func TestServerFallsBackToIPv6(t *testing.T) {
 	if !strings.HasPrefix(server.Endpoint, "[::1]:") {
 		t.Fatalf("got the endpoint %s", server.Endpoint)
 	}
+}
+
+func TestServerStartsDespiteTheApplicationsCredentials(t *testing.T) {
+	missing := filepath.Join(t.TempDir(), "missing")
+	t.Setenv("RAFTLOCK_TLS", missing)
+	t.Setenv("RAFTLOCK_AUTH_TOKEN_FILE", missing)
+
+	server, err := StartServer(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	server.Close()
 }

@@ -1,4 +1,4 @@
-// Runs the README's periodic loop as written, in three processes. Needs `raftlock` in PATH.
+// Runs code from the README as written. Needs `raftlock` in PATH.
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { once } from "node:events";
@@ -6,7 +6,7 @@ import { readFileSync } from "node:fs";
 import { it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { startServer } from "raftlock/testing";
-import { LONG, clientOf } from "./fake.mjs";
+import { LONG, clientOf, runScript } from "./fake.mjs";
 
 const PACKAGE = new URL("..", import.meta.url);
 const LOCK = "scheduler";
@@ -32,12 +32,13 @@ const PRELUDE = `
   }
 `;
 
-function periodicLoop() {
+/** @param {string} text Occurs in exactly one block of the README. */
+function blockWith(text) {
   const readme = readFileSync(new URL("README.md", PACKAGE), "utf8");
   const blocks = [...readme.matchAll(/```js\n(.*?)```/gs)].map((match) => match[1]);
-  const loops = blocks.filter((code) => code.includes("client.lead("));
-  assert.equal(loops.length, 1);
-  return loops[0];
+  const matches = blocks.filter((code) => code.includes(text));
+  assert.equal(matches.length, 1);
+  return matches[0];
 }
 
 /** @param {() => boolean | Promise<boolean>} condition */
@@ -59,7 +60,8 @@ it("starts the README's periodic job only on the leader", { timeout: 3 * LONG },
   const runs = [];
   let revocations = 0;
   const replicas = [1, 2, 3].map(() => {
-    const args = ["--input-type=module", "--eval", PRELUDE + periodicLoop(), server.endpoint];
+    const script = PRELUDE + blockWith("client.lead(");
+    const args = ["--input-type=module", "--eval", script, server.endpoint];
     const replica = spawn(process.execPath, args, {
       cwd: PACKAGE,
       stdio: ["ignore", "ignore", "inherit", "ipc"],
@@ -109,4 +111,15 @@ it("starts the README's periodic job only on the leader", { timeout: 3 * LONG },
   fourth.replica.send("end");
   assert.deepEqual(await once(fourth.replica, "exit"), [0, null]);
   assert.deepEqual((await operator.get(LOCK)).holders, []);
+});
+
+it("reaches the README's test server despite the application's variables", async () => {
+  await runScript(`
+    import assert from "node:assert/strict";
+    import { startServer } from "raftlock/testing";
+    process.env.RAFTLOCK_ENDPOINTS = "not a list of servers";
+    process.env.RAFTLOCK_TLS = "missing";
+    process.env.RAFTLOCK_AUTH_TOKEN_FILE = "missing";
+    ${blockWith("await startServer()")}
+  `);
 });

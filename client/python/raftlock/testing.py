@@ -85,7 +85,8 @@ def _reserve_port(cleanup: contextlib.ExitStack, family: socket.AddressFamily, a
 
 class Server:
     """
-    A real single-server cluster on a free loopback port, with its data in a temporary directory.
+    A real single-server cluster on a free loopback port, with its data in a temporary directory. It does not use TLS, so unset
+    `RAFTLOCK_TLS` before you create a client.
 
     >>> with Server() as server, raftlock.Client(server.endpoints) as client:
     ...     run_the_test(client)

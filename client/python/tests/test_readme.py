@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 import re
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
+import pytest
 import raftlock
+
+README = Path(__file__).parent.parent / "README.md"
+BLOCKS: list[str] = re.findall(r"```python\n(.*?)```", README.read_text(), re.DOTALL)
 
 
 async def save_async(document: int, token: int) -> None:
@@ -22,9 +28,24 @@ def test_the_code_of_the_readme(client: raftlock.Client) -> None:
         "jobs": lambda: "job" not in done,
         "run_next_job": lambda token: done.append("job"),
     }
-    readme = (Path(__file__).parent.parent / "README.md").read_text()
-    blocks = re.findall(r"```python\n(.*?)```", readme, re.DOTALL)
-    code = "\n".join(blocks).replace("127.0.0.1:50051", ",".join(client._settings["endpoints"]))
+    code = "\n".join(BLOCKS).replace("127.0.0.1:50051", ",".join(client._settings["endpoints"]))
     exec(compile(code, "README.md", "exec"), names)  # noqa: S102
     assert done == ["report", "sync", "job"] and names["ran_here"]
     names["test_a_lost_lock_is_reported"]()
+
+
+def test_the_readmes_fixture_isolates_each_test(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Neither the application's variables nor an earlier test's done marks affect a test."""
+    [fixture] = [block for block in BLOCKS if "@pytest.fixture" in block]
+    test = """
+@pytest.mark.parametrize("run", [1, 2])
+def test_a_job(endpoints, run):
+    with raftlock.Client(endpoints) as client:
+        assert client.once("job", lambda guard: None, keep=3600)
+"""
+    (tmp_path / "test_application.py").write_text(f"import raftlock\n{fixture}{test}")
+    monkeypatch.setenv("RAFTLOCK_TLS", "missing")
+    monkeypatch.setenv("RAFTLOCK_AUTH_TOKEN_FILE", "missing")
+    monkeypatch.setenv("RAFTLOCK_AUTH_TOKEN", "not\na token")
+
+    subprocess.run([sys.executable, "-m", "pytest", "--quiet"], cwd=tmp_path, check=True)

@@ -1,5 +1,5 @@
-// Package seam lets raftlocktest run the real client without a cluster, while keeping the hooks for
-// that out of the public API.
+// Package seam lets raftlocktest run the real client without a cluster or the environment, while
+// keeping the hooks for that out of the public API.
 package seam
 
 import "context"
@@ -7,6 +7,9 @@ import "context"
 // NewClient takes a raftlock.Config and returns a *raftlock.Client. Package raftlock sets it. It is
 // untyped to avoid an import cycle.
 var NewClient func(config any, cluster Cluster) (client any, err error)
+
+// NewWithoutDefaults is like raftlock.New, but ignores the environment and needs an Owner.
+var NewWithoutDefaults func(config any) (client any, err error)
 
 // Cluster stands in for the servers.
 type Cluster interface {
