@@ -1,0 +1,109 @@
+"""
+Runs an application on several hosts that share one server, and controls their work.
+
+An application's work consists of steps. A step appends `HOST starts STEP` to the file `events`, waits until the test lets it finish, and
+appends `HOST ends STEP`. A test therefore decides what happens during a step, and asserts the order of events.
+"""
+
+import os
+import signal
+from collections.abc import Callable
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass
+from http.client import HTTPConnection
+from typing import Any
+
+from projects import Command
+from raftlock_harness import PATIENT_ELECTIONS, WAIT_SECONDS, Process, Rig, until
+from raftlock_harness.rig import LOOPBACK
+
+
+class Request:
+    """A POST that has been sent. Its response is read later, or never."""
+
+    def __init__(self, connection: HTTPConnection, path: str) -> None:
+        self._connection = connection
+        connection.request("POST", path, headers={"connection": "close"})
+
+    def response(self) -> tuple[int, str]:
+        response = self._connection.getresponse()
+        return response.status, response.read().decode()
+
+    def status(self) -> int:
+        return self.response()[0]
+
+    def time_out(self) -> None:
+        """Closes the connection, which is all that a server sees of a caller's timeout."""
+        self._connection.close()
+
+
+@dataclass(frozen=True)
+class Host:
+    process: Process
+    #: For an application that serves HTTP.
+    port: int
+
+    def wait_for_output(self, text: str, times: int = 1) -> None:
+        self.process.wait_until(f"the host prints {text!r} {times} times", lambda: self.process.output().count(text) >= times)
+
+
+class Deployment:
+    def __init__(self, rig: Rig, built: Callable[[str], Command], cleanup: ExitStack) -> None:
+        self.rig, self._built, self._cleanup = rig, built, cleanup
+        self._server = rig.cluster(*PATIENT_ELECTIONS, size=1)[0]
+        self.env = {"RAFTLOCK_ENDPOINTS": self._server.address}
+
+        self._events = rig.dir / "events"
+        self._events.touch()
+
+    def start(self, name: str, language: str, arguments: str) -> Host:
+        """Starts an application without waiting for it. `{port}` in its arguments stands for a free port."""
+        port = self.rig.port()
+        command = [*self._built(language), *arguments.format(port=port).split()]
+        process = self.rig.start(name, "setsid", *command, env={**self.env, "HOST": name})
+        self._cleanup.callback(kill_with_workers, process)
+        return Host(process, port)
+
+    def post(self, host: Host, path: str) -> Request:
+        """Waits until the host listens, and sends a request."""
+        connection = self._cleanup.enter_context(closing(HTTPConnection(LOOPBACK, host.port, timeout=WAIT_SECONDS)))
+
+        def connect() -> bool:
+            connection.connect()
+            return True
+
+        host.process.wait_until("the host listens", connect)
+        return Request(connection, path)
+
+    def events(self) -> list[str]:
+        return self._events.read_text().splitlines()
+
+    def wait_for(self, event: str) -> None:
+        until(event, lambda: event in self.events())
+
+    def let_finish(self, step: str) -> None:
+        """Applies to all hosts, and to later runs of the step."""
+        (self.rig.dir / f"finish-{step}").touch()
+
+    def holders(self, lock: str) -> list[Any]:
+        return list(self._state(lock)["holders"])
+
+    def holder_pid(self, lock: str) -> int:
+        """Relies on the default owner, which is `HOSTNAME:PID`."""
+        [holder] = self.holders(lock)
+        return int(holder["owner"].rpartition(":")[2])
+
+    def wait_for_waiters(self, lock: str, count: int) -> None:
+        until(f"{lock} has {count} waiters", lambda: len(self.waiters(lock)) == count)
+
+    def waiters(self, lock: str) -> list[Any]:
+        return list(self._state(lock)["waiters"])
+
+    def _state(self, lock: str) -> Any:
+        return self._server.call("RaftLock/GetLock", resource_id=lock)
+
+
+def kill_with_workers(process: Process) -> None:
+    """The rig kills only the process that it started, but gunicorn and Celery fork."""
+    with suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGKILL)

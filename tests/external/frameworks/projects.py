@@ -1,0 +1,94 @@
+"""
+Builds the applications in `apps/` with our examples and README snippets, as a user would.
+
+The examples and READMEs are always this checkout's. To run them on another release, set CLIENTS to its `client` directory, BUILT_SDK to
+the directory of its Python extension, and RAFTLOCK_PROGRAM to its binary.
+"""
+
+import os
+import re
+import shutil
+import sys
+from pathlib import Path
+
+from raftlock_harness import ROOT, run
+
+APPS = Path(__file__).with_name("apps")
+CLIENTS = Path(os.environ.get("CLIENTS") or ROOT / "client").absolute()
+BUILT_SDK = Path(os.environ.get("BUILT_SDK") or ROOT / "target/debug").absolute()
+
+#: Go's first build compiles its standard library.
+BUILD_SECONDS = 600
+
+#: The examples leave their work to the reader. This is the only change to them: each placeholder, and what replaces it.
+WORK = {
+    "apscheduler_jobs.py": {'print("the report")': 'steps.run("report")'},
+    "celery_jobs.py": {'print("the report")': 'steps.run("report")', 'return "sent"': 'steps.run("invoices"); return "sent"'},
+    "django_view.py": {'return JsonResponse({"token"': 'steps.run("save"); return JsonResponse({"token"'},
+    "fastapi_service.py": {'return {"token"': 'await steps.run_async("save"); return {"token"'},
+}
+
+Command = list[object]
+
+
+def build(language: str, project: Path) -> Command:
+    """Returns the command that starts the language's application. For Python, the name of a module must follow."""
+    builders = {"python": python, "python-older-anyio": python_with_older_anyio, "go": go, "javascript": javascript, "java": java}
+    return builders[language](project)
+
+
+def python(project: Path) -> Command:
+    package = shutil.copytree(CLIENTS / "python/raftlock", project / "raftlock")
+    shutil.copy(BUILT_SDK / "lib_raftlock.so", package / "_raftlock.abi3.so")
+
+    for app in APPS.glob("*.py"):
+        shutil.copy(app, project)
+    for example in WORK:
+        (project / example).write_text(with_work(example))
+    return ["env", f"PYTHONPATH={project}", sys.executable, "-u", "-m"]
+
+
+def python_with_older_anyio(project: Path) -> Command:
+    shutil.copytree(ROOT / "target/external/older-anyio", project, dirs_exist_ok=True)
+    return python(project)
+
+
+def go(project: Path) -> Command:
+    (project / "main.go").write_text(with_snippets("main.go", "go"))
+    (project / "go.mod").write_text(f'module app\ngo 1.24\nrequire raftlock v0.0.0\nreplace raftlock => "{CLIENTS}/go"\n')
+    run(ROOT / "target/clients/go/bin/go", "build", "-buildvcs=false", cwd=project, env={"GOPROXY": "off"}, limit=BUILD_SECONDS)
+    return [project / "app"]
+
+
+def javascript(project: Path) -> Command:
+    (project / "main.mjs").write_text(with_snippets("main.mjs", "javascript"))
+    (project / "node_modules").mkdir()
+    (project / "node_modules/raftlock").symlink_to(CLIENTS / "javascript")
+    return ["node", project / "main.mjs"]
+
+
+def java(project: Path) -> Command:
+    (project / "Main.java").write_text(with_snippets("Main.java", "java"))
+    sources = [project / "Main.java", *CLIENTS.glob("java/src/main/java/raftlock/*.java")]
+    run("javac", "-J-XX:TieredStopAtLevel=1", "-d", project, *sources, limit=BUILD_SECONDS)
+    return ["java", "-XX:TieredStopAtLevel=1", "-cp", project, "Main"]
+
+
+def with_work(example: str) -> str:
+    source = (ROOT / "client/python/examples" / example).read_text()
+    for placeholder, work in WORK[example].items():
+        assert source.count(placeholder) == 1, f"{example} must contain {placeholder} once"
+        source = source.replace(placeholder, work)
+    return f"import steps\n{source}"
+
+
+def with_snippets(app: str, language: str) -> str:
+    """Replaces each comment `// README: TEXT` with the README's code, from the line that starts with TEXT to the end of its block."""
+    readme = (ROOT / "client" / language / "README.md").read_text()
+
+    def snippet(comment: re.Match[str]) -> str:
+        found: list[str] = re.findall(rf"^({re.escape(comment[1])}.*?)^```", readme, re.MULTILINE | re.DOTALL)
+        assert len(found) == 1, f"one snippet in the {language} README must start with {comment[1]}"
+        return found[0]
+
+    return re.sub(r"// README: (.*)", snippet, (APPS / app).read_text())
