@@ -272,13 +272,14 @@ fn activity(page: &mut MetricsPage, activity: &LockActivity) {
     let waits = [
         ("granted", activity.granted_waits.count() as f64),
         ("timeout", count(&activity.timed_out)),
+        ("done", count(&activity.found_done)),
     ];
     let waits = waits.map(|(end, count)| (vec![("end", end)], count));
     page.family(
         "counter",
         "raftlock_waits_total",
-        "Completed waits for a lock. Label `end`: `granted` or `timeout`. Counted only by the leader: \
-         sum over all servers.",
+        "Completed waits for a lock. Label `end`: `granted`, `timeout`, or `done` if the lock was \
+         marked done. Counted only by the leader: sum over all servers.",
         waits,
     );
 

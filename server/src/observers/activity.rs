@@ -7,7 +7,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use lock_table::{EndCause, Event, Outcome, Output, Rejection};
+use lock_table::{ContentionKind, EndCause, Event, Outcome, Output, Rejection};
 
 use crate::system::histogram::Histogram;
 use crate::system::log_throttle::LogThrottle;
@@ -63,6 +63,8 @@ pub struct LockActivity {
     /// table's clock.
     pub granted_waits: Histogram,
     pub timed_out: AtomicU64,
+    /// Waits that ended because the lock was marked done.
+    pub found_done: AtomicU64,
     pub sessions_expired: AtomicU64,
     pub sessions_closed: AtomicU64,
     /// Excludes elections caused by a leadership transfer, because those do not indicate a
@@ -81,6 +83,7 @@ impl Default for LockActivity {
             // The largest bucket bound is two minutes.
             granted_waits: Histogram::new(Duration::from_millis(16)),
             timed_out: AtomicU64::default(),
+            found_done: AtomicU64::default(),
             sessions_expired: AtomicU64::default(),
             sessions_closed: AtomicU64::default(),
             elections: AtomicU64::default(),
@@ -140,6 +143,11 @@ impl LockActivity {
                         self.note_rejection(shortage);
                     }
                     continue;
+                }
+                Output::Event(Event::WaitEnded { contention: Some(contention), .. })
+                    if contention.kind == ContentionKind::Done =>
+                {
+                    &self.found_done
                 }
                 Output::Event(Event::WaitEnded { .. }) => &self.timed_out,
                 Output::Event(Event::SessionEnded { cause: EndCause::Expired, .. }) => {

@@ -49,6 +49,7 @@ mod hostile;
 mod http;
 mod inputs;
 mod install;
+mod job_metrics;
 mod json;
 mod jwt;
 mod languages;
