@@ -127,7 +127,7 @@
 //! | done marks, which keep a lock unavailable after its work is finished | `table/done.rs` |
 //! | whether a periodic job is due | `table/schedule.rs` |
 //! | when a request is granted, and the work after a lock is released | `table/grant.rs` |
-//! | reads | `table/`: `view.rs`, `waited_for.rs`, `principals.rs`, `changes.rs`, `ended.rs`, `check.rs` |
+//! | reads | `table/`: `view.rs`, `waited_for.rs`, `running_jobs.rs`, `principals.rs`, `changes.rs`, `ended.rs`, `check.rs` |
 //! | reads in the middle of a batch | `table/mid_batch.rs` |
 //! | memory estimates | `table/memory.rs` |
 //! | the state hash that servers compare | `table/fingerprint.rs` |
@@ -164,8 +164,8 @@ pub use outcome::{
 };
 pub use table::{BatchInProgress, BeginError, LockTable, MidBatchView, Restore, TableCounts};
 pub use table::{
-    EarlyRun, EndedHold, Growth, HoldEnd, HolderView, LockLine, LockView, SessionView, TeamCounts,
-    WaitedForPlace, WaiterView,
+    EarlyRun, EndedHold, FailedRuns, Growth, HoldEnd, HolderView, LockLine, LockView, SessionView,
+    TeamCounts, WaitedForPlace, WaiterView,
 };
 pub use types::{
     CallId, ClusterTime, LeaseVersion, LockMode, Metadata, NAME_BYTES_CEILING, Name, NameList,

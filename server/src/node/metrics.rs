@@ -33,6 +33,8 @@ pub struct Observed {
     pub handshakes: Vec<(&'static str, &'static str, u64)>,
     /// Failed attempts to open or write `history.db`.
     pub history_failures: u64,
+    /// Periodic jobs that have held their lock for longer than their period.
+    pub overrunning_jobs: u64,
     /// The number of open session streams.
     pub streams: usize,
     /// For each port: its name, the number of open connections, and the number of rejected
@@ -58,6 +60,7 @@ pub fn page(observed: &Observed) -> String {
     raft_log(&mut page, &observed.status);
     lock_table(&mut page, &observed.status);
     activity(&mut page, &observed.activity);
+    jobs(&mut page, observed);
     clock(&mut page, &observed.status);
     commits(&mut page, observed);
     disk(&mut page, &observed.status);
@@ -245,6 +248,21 @@ fn lock_table(page: &mut MetricsPage, status: &StatusResponse) {
         "raftlock_table_bytes_max",
         "The cluster's memory limit for the lock table (`table_bytes_max`), or 0 if not known yet.",
         table_max as f64,
+    );
+}
+
+fn jobs(page: &mut MetricsPage, observed: &Observed) {
+    page.gauge(
+        "raftlock_jobs_overrunning",
+        "Number of periodic jobs that have held their lock for longer than their period. Nearly the \
+         same on all servers: aggregate with `max`.",
+        observed.overrunning_jobs as f64,
+    );
+    page.counter(
+        "raftlock_job_failures_total",
+        "Runs of periodic jobs that ended without being marked done. Counted only by the leader: sum \
+         over all servers.",
+        observed.activity.failed_runs.load(Ordering::Relaxed) as f64,
     );
 }
 

@@ -1,4 +1,4 @@
-//! Counts grants, rejections, waits, ended sessions and elections, for metrics.
+//! Counts grants, rejections, waits, failed jobs, ended sessions and elections, for metrics.
 //!
 //! Every server applies every batch of commands, but only the leader that proposed a batch counts
 //! it, so the sum over all servers is the cluster's total. That total may miss the last few batches
@@ -7,7 +7,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use lock_table::{ContentionKind, EndCause, Event, Outcome, Output, Rejection};
+use lock_table::{ContentionKind, EndCause, Event, FailedRuns, Outcome, Output, Rejection};
 
 use crate::system::histogram::Histogram;
 use crate::system::log_throttle::LogThrottle;
@@ -65,6 +65,9 @@ pub struct LockActivity {
     pub timed_out: AtomicU64,
     /// Waits that ended because the lock was marked done.
     pub found_done: AtomicU64,
+    /// Runs of periodic jobs that ended without a done mark.
+    pub failed_runs: AtomicU64,
+    failed_run_log: LogThrottle,
     pub sessions_expired: AtomicU64,
     pub sessions_closed: AtomicU64,
     /// Excludes elections caused by a leadership transfer, because those do not indicate a
@@ -84,6 +87,8 @@ impl Default for LockActivity {
             granted_waits: Histogram::new(Duration::from_millis(16)),
             timed_out: AtomicU64::default(),
             found_done: AtomicU64::default(),
+            failed_runs: AtomicU64::default(),
+            failed_run_log: LogThrottle::default(),
             sessions_expired: AtomicU64::default(),
             sessions_closed: AtomicU64::default(),
             elections: AtomicU64::default(),
@@ -114,6 +119,19 @@ impl LockActivity {
 
         if let Some(left_out) = self.full.pass() {
             tracing::warn!(left_out, "rejecting all new locks: {why}");
+        }
+    }
+
+    /// Counts failed runs, and logs a lock name, which the metric cannot carry.
+    pub fn add_failed_runs(&self, FailedRuns { count, name }: &FailedRuns) {
+        self.failed_runs.fetch_add(*count, Ordering::Relaxed);
+        if let Some(left_out) = self.failed_run_log.pass() {
+            // Do not reword this message: operators search their logs for it.
+            tracing::warn!(
+                name = name.as_str(),
+                left_out,
+                "a periodic job ended without being marked done"
+            );
         }
     }
 

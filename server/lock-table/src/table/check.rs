@@ -80,6 +80,7 @@ impl LockTable {
 
         self.check_sizes()?;
         self.check_principals()?;
+        self.check_running_jobs()?;
         self.check_waited_for()
     }
 

@@ -41,6 +41,7 @@ impl LockTable {
         let session = self.create_session(SessionKind::Done, owner.clone(), keep, lease_end)?;
 
         self.note_end(sequence, &self.request(sequence).clone(), &owner, HoldEnd::Done);
+        self.note_run_done(sequence);
         self.transfer_hold(sequence, session);
         self.revocations.remove(sequence);
         self.note_change(&name);

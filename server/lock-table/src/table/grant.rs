@@ -393,6 +393,7 @@ impl LockTable {
         self.set_state(sequence, RequestState::held(token, now, renewal.map(|_| confirm_by)));
         self.principals.granted(principal);
         self.note_wait(sequence, waited_ms);
+        self.note_run_started(sequence);
 
         for name in names.as_slice() {
             self.note_change(name);

@@ -18,6 +18,7 @@ mod records;
 mod requests;
 mod restore;
 mod revoke;
+mod running_jobs;
 mod schedule;
 mod session_life;
 mod snapshot;
@@ -53,6 +54,8 @@ pub use principals::{Growth, TeamCounts};
 use requests::Live;
 pub use restore::Restore;
 pub(crate) use revoke::EndingHold;
+pub use running_jobs::FailedRuns;
+use running_jobs::RunningJobs;
 pub use schedule::EarlyRun;
 use session_life::Deadlines;
 use snapshot::Snapshot;
@@ -93,6 +96,7 @@ pub struct LockTable {
     pub(crate) deadlines: Deadlines,
     pub(crate) waiters: u64,
     pub(crate) waited_for: WaitedFor,
+    pub(crate) running_jobs: RunningJobs,
     pub(crate) principals: PrincipalIndex,
     /// The number of done marks.
     pub(crate) done: u64,
@@ -112,6 +116,7 @@ pub struct LockTable {
     pub(crate) changes: Option<Vec<Name>>,
     pub(crate) ended: Ended,
     pub(crate) early_runs: Vec<EarlyRun>,
+    pub(crate) failed_runs: Option<FailedRuns>,
 }
 
 /// The settings and counters of a table.
@@ -435,6 +440,7 @@ impl PartialEq for LockTable {
             && self.deadlines == other.deadlines
             && self.waiters == other.waiters
             && self.waited_for == other.waited_for
+            && self.running_jobs == other.running_jobs
             && self.principals == other.principals
             && self.done == other.done
             && self.done_bytes == other.done_bytes

@@ -78,7 +78,11 @@ impl LockTable {
         }
 
         self.principals.add_request(principal, &request);
+        let is_run = request.run.is_some();
         self.requests.insert(sequence, Box::new(request));
+        if is_run {
+            self.note_run_started(sequence);
+        }
     }
 
     /// Removes a request and updates the indexes. The waiters that it blocked become candidates for
@@ -98,6 +102,7 @@ impl LockTable {
         self.records_bytes -= request.memory_bytes();
         self.live.remove(request.session, request.ticket);
         self.leave_state(sequence, request.state);
+        self.note_run_removed(sequence, &request);
         for name in request.names.as_slice() {
             self.leave_lock(name, sequence, &request);
             self.note_change(name);

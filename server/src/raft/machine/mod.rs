@@ -418,6 +418,12 @@ impl Machine {
                         self.0.activity.add(grants, &outputs);
                     }
 
+                    if let Some(failed_runs) = state.table.take_failed_runs()
+                        && awaited
+                    {
+                        self.0.activity.add_failed_runs(&failed_runs);
+                    }
+
                     let revoked_marks = revoked_marks(&outputs);
                     // Under the table's lock, so that no reader sees effects before the streams
                     // have the outputs.
