@@ -18,6 +18,7 @@ mod cli_elect;
 mod cli_every;
 mod cli_every_server;
 mod cli_files;
+mod cli_hangs;
 mod cli_history;
 mod cli_hold;
 mod cli_incidents;

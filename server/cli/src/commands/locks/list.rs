@@ -18,7 +18,8 @@ use crate::rpc::calls;
 /// The maximum number of locks in one response.
 pub const PAGE_SIZE: u32 = 1_000;
 
-const HEADINGS: [&str; 7] = ["NAME", "HOLDER", "TOKEN", "REMAINING", "MODE", "HOLDERS", "WAITING"];
+const HEADINGS: [&str; 8] =
+    ["NAME", "HOLDER", "TOKEN", "REMAINING", "MODE", "HOLDERS", "WAITING", "HELD"];
 
 /// The table headings for `--waiting`.
 const WAITING_HEADINGS: [&str; 6] = ["NAME", "WAITING", "LONGEST WAIT", "HOLDER", "HAS IT FOR", ""];
@@ -34,8 +35,8 @@ Examples:
 
 /// List locks that are held or have waiters.
 ///
-/// Locks are sorted by name. A lock that is marked done shows `done` under MODE, and the rest of
-/// its retention period under REMAINING.
+/// Locks are sorted by name. HELD shows how long HOLDER has had the lock. A lock that is marked done
+/// shows `done` under MODE, and the rest of its retention period under REMAINING.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
@@ -299,7 +300,7 @@ fn waiting_row(lock: &LockSummary) -> [String; 6] {
     ]
 }
 
-fn row(lock: &LockSummary) -> [String; 7] {
+fn row(lock: &LockSummary) -> [String; 8] {
     let if_held = |text: String| if lock.holder_count > 0 { text } else { "-".to_owned() };
     [
         print::name(&lock.resource_id),
@@ -309,6 +310,7 @@ fn row(lock: &LockSummary) -> [String; 7] {
         if lock.done { "done" } else { print::mode(lock.mode()) }.to_owned(),
         lock.holder_count.to_string(),
         lock.queue_length.to_string(),
+        if lock.done { "-".to_owned() } else { if_held(print::brief_ms(lock.held_ms)) },
     ]
 }
 
