@@ -1,5 +1,7 @@
 //! Parses points in time as people paste them from logs. A time without an offset is in UTC.
 
+use std::ops::RangeInclusive;
+
 use chrono::{DateTime, NaiveDateTime};
 
 use super::values;
@@ -7,10 +9,27 @@ use crate::output::durations::unix_ms;
 
 const DAY_MS: i64 = 24 * 3600 * 1000;
 
+const WITH_SECONDS: &str = "%Y-%m-%d %H:%M:%S%.f";
+const WITHOUT_SECONDS: &str = "%Y-%m-%d %H:%M";
+
 /// A date, a date and time, a time of day, or a duration before now. Returns Unix time in
 /// milliseconds.
 pub fn parse(text: &str) -> Result<i64, String> {
     parse_at(text.trim(), unix_ms())
+}
+
+/// Like [`parse`], but a time without seconds covers that minute. Any other text is an instant.
+pub fn parse_span(text: &str) -> Result<RangeInclusive<i64>, String> {
+    let start = parse(text)?;
+    Ok(start..=if is_minute(text.trim()) { start + 59_999 } else { start })
+}
+
+fn is_minute(text: &str) -> bool {
+    [text, &on_first_day(text)].into_iter().any(|text| in_format(text, WITHOUT_SECONDS).is_some())
+}
+
+fn on_first_day(time_of_day: &str) -> String {
+    format!("1970-01-01 {time_of_day}")
 }
 
 fn parse_at(text: &str, now_ms: i64) -> Result<i64, String> {
@@ -19,7 +38,7 @@ fn parse_at(text: &str, now_ms: i64) -> Result<i64, String> {
     }
 
     // A time of day means its most recent occurrence.
-    if let Some(time) = date_and_time(&format!("1970-01-01 {text}")) {
+    if let Some(time) = date_and_time(&on_first_day(text)) {
         return Ok(now_ms - (now_ms - time).rem_euclid(DAY_MS));
     }
 
@@ -43,6 +62,10 @@ fn parse_at(text: &str, now_ms: i64) -> Result<i64, String> {
 }
 
 fn date_and_time(text: &str) -> Option<i64> {
+    in_format(text, WITH_SECONDS).or_else(|| in_format(text, WITHOUT_SECONDS))
+}
+
+fn in_format(text: &str, format: &str) -> Option<i64> {
     // chrono would read `26-03-02` as the year 26.
     if !text.get(..4)?.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
@@ -52,12 +75,10 @@ fn date_and_time(text: &str) -> Option<i64> {
     let text = text.to_uppercase().replace(',', ".");
     let text = text.trim_end_matches("UTC").trim_end().replacen('T', " ", 1);
 
-    ["%Y-%m-%d %H:%M:%S%.f", "%Y-%m-%d %H:%M"].into_iter().find_map(|format| {
-        let with_offset =
-            DateTime::parse_from_str(&text, &format!("{format} %#z")).map(|time| time.to_utc());
-        let in_utc = |_| NaiveDateTime::parse_from_str(&text, format).map(|time| time.and_utc());
-        Some(with_offset.or_else(in_utc).ok()?.timestamp_millis())
-    })
+    let with_offset =
+        DateTime::parse_from_str(&text, &format!("{format} %#z")).map(|time| time.to_utc());
+    let in_utc = |_| NaiveDateTime::parse_from_str(&text, format).map(|time| time.and_utc());
+    Some(with_offset.or_else(in_utc).ok()?.timestamp_millis())
 }
 
 #[cfg(test)]
@@ -83,6 +104,18 @@ mod tests {
         assert_eq!(ago("0"), Ok(0));
         assert_eq!(ago("0.5"), Ok(500));
         assert_eq!(ago("05m"), Ok(300_000));
+    }
+
+    #[test]
+    fn only_a_time_without_seconds_covers_a_minute() {
+        let length = |text| parse_span(text).map(|span| span.end() - span.start());
+        for text in ["03:12", "3:12", "03:12+01:00", "2026-03-02 03:12", "2026-03-02T03:12Z"] {
+            assert_eq!(length(text), Ok(59_999), "{text}");
+        }
+        for text in ["03:12:00", "03:12:00+01:00", "2026-03-02T03:12:00Z", "2026-03-02", "5m", "90"]
+        {
+            assert_eq!(length(text), Ok(0), "{text}");
+        }
     }
 
     #[test]

@@ -1,6 +1,25 @@
 //! The commands that find a hung holder, and explain it afterward.
 
+#![cfg(target_os = "linux")]
+
+use chrono::DateTime;
+use raftlock::Client;
+use serde_json::Value;
+
 use crate::cli_support::{Server, until};
+
+fn server_with_history() -> Server {
+    Server::with(|serve| _ = serve.arg("--history=16MiB"))
+}
+
+fn utc(unix_ms: i64, format: &str) -> String {
+    DateTime::from_timestamp_millis(unix_ms).expect("a time").format(format).to_string()
+}
+
+fn holds(server: &Server, flags: &[&str]) -> Vec<Value> {
+    let history = server.run(["history", "job", "--json"].iter().chain(flags)).exits(0).json();
+    history["holds"].as_array().expect("a list").clone()
+}
 
 #[test]
 fn list_shows_how_long_each_lock_has_been_held() {
@@ -15,4 +34,47 @@ fn list_shows_how_long_each_lock_has_been_held() {
         assert_eq!(last_column[..2], ["HELD", "-"], "{table}");
         humantime::parse_duration(last_column[2]).expect("a duration").as_secs() >= 1
     });
+}
+
+#[test]
+fn a_time_without_seconds_finds_the_holders_of_that_minute() {
+    let server = server_with_history();
+    server.run(["run", "job", "--id=ann", "--", "true"]).exits(0);
+    let ended = holds(&server, &[])[0]["held"]["to_ms"].as_i64().expect("a time");
+
+    for minute in [utc(ended, "%H:%M"), utc(ended, "%F %H:%M")] {
+        assert_eq!(holds(&server, &["--at", &minute])[0]["owner"], "ann");
+    }
+
+    let instant = utc(ended + 1, "%F %T%.3f");
+    let empty = server.run(["history", "job", "--at", &instant]).exits(0).stdout;
+    assert!(empty.starts_with("No matching") && empty.contains("--since and --until"), "{empty}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn later_grants_do_not_hide_a_range_and_a_truncated_result_says_so() {
+    let server = server_with_history();
+    server.run(["run", "job", "--id=ann", "--", "true"]).exits(0);
+    let ended = holds(&server, &[])[0]["held"]["to_ms"].as_i64().expect("a time");
+    // The server's timestamps can differ from this clock by a tick.
+    until("a second has passed", || crate::cli_history::unix_ms() > ended + 1_000);
+
+    let client = Client::connect([&server.address]).await.unwrap();
+    for _ in 0..20 {
+        let readers = (0..500).map(async |_| client.lock("job").shared().await?.release().await);
+        futures_util::future::try_join_all(readers).await.unwrap();
+    }
+    server.run(["lock", "job"]).exits(0);
+
+    let until = utc(ended, "%F %T%.3f");
+    let range = holds(&server, &["--since=1h", "--until", &until]);
+    assert_eq!(Vec::from_iter(range.iter().map(|hold| &hold["owner"])), ["ann"]);
+
+    let minute = server.run(["history", "job", "--at", &utc(ended, "%H:%M")]).exits(0).stdout;
+    assert!(minute.contains(" ann ") || minute.contains("Raise --limit"), "{minute}");
+    let all = server.run(["history", "job", "--until=0"]).exits(0).stdout;
+    assert!(all.contains("Showing only 100 grants"), "{all}");
+
+    let reversed = server.run(["history", "job", "--since=1m", "--until=2m"]);
+    reversed.exits(2).complains(&["is before --since"]);
 }

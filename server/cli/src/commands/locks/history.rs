@@ -5,6 +5,7 @@
 //! queries all servers and merges their results.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::time::{Duration, UNIX_EPOCH};
 
 use raftlock_proto::v1::past_hold::End;
@@ -25,8 +26,10 @@ const EXAMPLES: &str = "\
 Examples:
   # Show the recent holders of a lock
   raftlock history job-123
-  # Show who held it at 02:13 UTC
+  # Show who held it during the minute 02:13 UTC
   raftlock history job-123 --at 02:13
+  # Show who held it between 02:00 and 02:30 UTC
+  raftlock history job-123 --since 02:00 --until 02:30
   # Show the last 24 hours for all locks with a prefix
   raftlock history --prefix jobs/ --since 24h";
 
@@ -64,9 +67,18 @@ pub struct Args {
     /// and time (2026-01-31T02:13:00+01:00). Times without an offset are in UTC.
     #[arg(long, value_name = "TIME", value_parser = timestamp::parse)]
     since: Option<i64>,
-    /// Show only grants that were held at TIME. Accepts the same formats as --since.
-    #[arg(long, value_name = "TIME", value_parser = timestamp::parse, conflicts_with = "since")]
-    at: Option<i64>,
+    /// Show only grants that were held at or before TIME. Accepts the same formats as --since.
+    #[arg(long, value_name = "TIME", value_parser = timestamp::parse)]
+    until: Option<i64>,
+    /// Show only grants that were held at TIME. Accepts the same formats as --since. A time without
+    /// seconds, such as 02:13, covers that minute.
+    #[arg(
+        long,
+        value_name = "TIME",
+        value_parser = timestamp::parse_span,
+        conflicts_with_all = ["since", "until"]
+    )]
+    at: Option<RangeInclusive<i64>>,
     /// Show the N most recent grants, up to 1000.
     #[arg(
         long,
@@ -78,6 +90,18 @@ pub struct Args {
     /// Print a JSON object.
     #[arg(long)]
     json: bool,
+}
+
+impl Args {
+    /// The start of the requested period, in Unix milliseconds.
+    fn since_ms(&self) -> Option<i64> {
+        self.at.as_ref().map(|at| *at.start()).or(self.since)
+    }
+
+    /// The end of the requested period, in Unix milliseconds.
+    fn until_ms(&self) -> Option<i64> {
+        self.at.as_ref().map(|at| *at.end()).or(self.until)
+    }
 }
 
 /// The holds to print, and every reason why others may be missing.
@@ -117,6 +141,16 @@ struct FailedServers {
 
 /// Merges the past holds from all servers, adds the current holds, and prints them.
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
+    if let (Some(since), Some(until)) = (args.since, args.until)
+        && since > until
+    {
+        return Err(Failure::Usage(format!(
+            "--until ({}) is before --since ({}); a time of day means its most recent occurrence, in UTC",
+            format_utc(until),
+            format_utc(since)
+        )));
+    }
+
     let request = build_request(&args);
     let results = ask_each(&request, target).await;
     let failed_servers = FailedServers::of(&results);
@@ -124,6 +158,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
 
     let limit = args.limit as usize;
     let mut holds = merged(&responses, limit);
+    // Long names and reasons can fill a response before the limit is reached.
+    let is_truncated = responses.iter().any(|response| response.more);
     let coverage = Coverage::of(responses, &request);
 
     // Reading the current holds needs a leader. Without one, still print the past holds, which
@@ -135,7 +171,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     };
 
     let report = Report {
-        limit_reached: holds.len() >= limit,
+        limit_reached: is_truncated || holds.len() >= limit,
         current_unknown: no_leader.is_some(),
         holds,
         coverage,
@@ -160,9 +196,9 @@ fn build_request(args: &Args) -> HistoryRequest {
         resource_id: args.resource.clone().unwrap_or_default(),
         prefix: args.prefix.clone(),
         holder: args.holder.clone(),
-        since_ms: args.at.or(args.since).unwrap_or_default(),
-        // Send at least 1 for --at, because 0 means no upper bound.
-        until_ms: args.at.map_or(0, |at| at.max(1)),
+        since_ms: args.since_ms().unwrap_or_default(),
+        // Send at least 1, because 0 means no upper bound.
+        until_ms: args.until_ms().map_or(0, |until| until.max(1)),
         most: args.limit,
         only_lost: false,
     }
@@ -242,7 +278,7 @@ impl Report {
     /// Prints the holds, or why there are none, and then the notes that qualify the result.
     fn print_as_text(&self, args: &Args, request: &HistoryRequest) -> Result<(), Failure> {
         if self.holds.is_empty() {
-            print::line(self.why_empty(args, request))?;
+            print::line(self.why_empty(request))?;
         } else {
             self.print_table(args)?;
         }
@@ -254,13 +290,13 @@ impl Report {
     }
 
     /// Distinguishes a lock that nobody held from one whose history is unknown.
-    fn why_empty(&self, args: &Args, request: &HistoryRequest) -> &'static str {
+    fn why_empty(&self, request: &HistoryRequest) -> &'static str {
         let coverage = &self.coverage;
         if request.until_ms != 0 && request.until_ms < coverage.start_ms {
             "Unknown: these servers' history does not go back that far"
         } else if coverage.unreadable || coverage.timed_out {
             "Unknown: the history could not be searched completely"
-        } else if args.at.is_some() && !coverage.gaps.is_empty() {
+        } else if request.until_ms != 0 && !coverage.gaps.is_empty() {
             // A hold is recorded only when it ends. One that was active at the requested time is
             // missing if it ended in a later gap.
             "Unknown: these servers' history has a gap at that time or later"
@@ -286,9 +322,12 @@ impl Report {
     fn print_notes_on_holds(&self, args: &Args) -> Result<(), Failure> {
         if self.limit_reached {
             print::line(format_args!(
-                "Showing only {} grants, so others may be missing. Raise --limit, or narrow the search with NAME, --holder, --since or --at.",
-                args.limit
+                "Showing only {} grants, so others may be missing. Raise --limit, or narrow the search with NAME, --holder, --since or --until.",
+                self.holds.len()
             ))?;
+        }
+        if self.holds.is_empty() && args.at.is_some() {
+            print::line("To search a longer period, use --since and --until.")?;
         }
         if self.current_unknown {
             print::line(
@@ -453,7 +492,7 @@ async fn current_holds(
     let is_match = |holder: &LockHolder| {
         !holder.done
             && holder.owner.starts_with(&args.holder)
-            && args.at.is_none_or(|at| now_ms - holder.held_ms <= at)
+            && args.until_ms().is_none_or(|until| now_ms - holder.held_ms <= until)
     };
 
     if let Some(name) = &args.resource {
