@@ -78,3 +78,22 @@ async fn later_grants_do_not_hide_a_range_and_a_truncated_result_says_so() {
     let reversed = server.run(["history", "job", "--since=1m", "--until=2m"]);
     reversed.exits(2).complains(&["is before --since"]);
 }
+
+#[test]
+fn why_names_the_last_holder_of_a_free_lock_only_if_all_holds_are_recorded() {
+    for (server, has_history) in [(server_with_history(), true), (Server::start(), false)] {
+        assert_eq!(server.run(["why", "job"]).exits(0).stdout, "job is free\n");
+
+        // Without a history, a server remembers only the first of these holds.
+        server.run(["lock", "job", "--id=ann"]).exits(0);
+        server.run(["revoke", "job", "--now"]).exits(0);
+        server.run(["run", "job", "--id=bob", "--", "true"]).exits(0);
+
+        let why = server.run(["why", "job"]).exits(0).stdout;
+        if has_history {
+            assert!(why.contains("Last held by bob") && why.ends_with("(released)\n"), "{why}");
+        } else {
+            assert_eq!(why, "job is free\n");
+        }
+    }
+}

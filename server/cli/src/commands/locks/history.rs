@@ -401,6 +401,16 @@ pub async fn ask_each(
         .await
 }
 
+/// Describes the last hold of a lock, if a server that records all holds has one.
+pub async fn describe_last_hold(name: &str, target: &Target) -> Option<String> {
+    let request = HistoryRequest { resource_id: name.to_owned(), most: 1, ..Default::default() };
+    let mut responses = calls::successful_responses(ask_each(&request, target).await).ok()?;
+    responses.retain(|response| !response.only_lost);
+
+    let [_, from, to, held_for, owner, _, ending] = row(&merged(&responses, 1).pop()?);
+    Some(format!("Last held by {owner} for {held_for}, from {from} to {to} UTC ({ending})"))
+}
+
 pub fn span(hold: &PastHold) -> TimeSpan {
     hold.held.unwrap_or_default()
 }

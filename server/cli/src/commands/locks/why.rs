@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use futures_util::future::OptionFuture;
 use raftlock_proto::v1::GetLockResponse;
 
-use super::get;
 use super::wait_graph::{CYCLES_MAX, WaitGraph, WaitLink, blockers, newest_hold};
+use super::{get, history};
 use crate::args::target::Target;
 use crate::output::failure::Failure;
 use crate::output::{print, shell};
@@ -24,8 +24,9 @@ Examples:
 /// Explain why a lock is blocked, or find deadlocks.
 ///
 /// With NAME, shows the lock's holders, the locks that they are waiting for, who holds those, and
-/// so on. Without NAME, lists deadlocks: cycles of clients that are waiting for each other. For
-/// each deadlock, suggests a lock to revoke.
+/// so on. If the lock is free and the servers run with --history, shows its last holder. Without
+/// NAME, lists deadlocks: cycles of clients that are waiting for each other. For each deadlock,
+/// suggests a lock to revoke.
 ///
 /// To avoid deadlocks, request multiple locks in one call (`lock_all` in Rust), or always nest them
 /// in sorted order. Never use both methods on the same locks.
@@ -72,6 +73,12 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
 
     if let Some((shown, lock)) = &named {
         get::print_lock(shown)?;
+        if shown.holders.is_empty()
+            && let Some(last_hold) = history::describe_last_hold(&shown.resource_id, target).await
+        {
+            print::line(last_hold)?;
+        }
+
         let waits = explain(lock, &graph, &deadlocks.cycles)?;
         if deadlocks.cycles.is_empty() {
             suggest(waits.last().map_or(lock, |link| link.lock))?;
