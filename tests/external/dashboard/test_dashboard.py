@@ -106,6 +106,41 @@ def test_keyboard(reader: Reader, limit: float) -> None:
         reader.sees("The filter matches lock names only", "#hint")
 
 
+def test_a_free_lock_opens_by_its_name(reader: Reader) -> None:
+    with Cluster(1, "--history=16MiB") as cluster:
+        for name in ("report", "backup"):
+            cluster.must("run", name, f"--id=ran-{name}", "true")
+        cluster.lock("backup-2", "someone")
+        cluster.wait_for("backup-2", "later")
+        reader.page.goto(cluster.page("dashboard")[1])
+        reader.until(lambda: reader.names() == ["backup-2"], "the page has loaded")
+
+        reader.types("/", *"report", "Enter")
+        reader.sees("ran-report", ".past")
+
+        # Enter would select the row of the longer name.
+        reader.page.fill("#prefix", "backup")
+        reader.page.get_by_role("link", name="Open the lock “backup”").click()
+        reader.sees("ran-backup", ".past")
+        reader.looks_good("typed")
+
+
+def test_a_restart_does_not_count_as_grants(reader: Reader) -> None:
+    with Cluster(1) as cluster:
+        cluster.lock("job", "someone")
+        reader.page.goto(cluster.page("dashboard")[1])
+        reader.sees("grants/s", "body")
+
+        def last_token() -> int:
+            return int(reader.page.evaluate("state.view.servers[0].last_token ?? 0"))
+
+        before = last_token()
+        cluster.servers["n1"].terminate()
+        cluster.servers["n1"].start()
+        reader.until(lambda: last_token() > before, "the fencing tokens have jumped")
+        assert not reader.page.evaluate("state.view.grantsPerSecond")
+
+
 def test_hostile(reader: Reader) -> None:
     """Names, owners, metadata and reasons stay text, in the page and in a shell that gets the copied command."""
     page, owner, shown_owner = reader.page, f"{SCRIPT}\u200b", f"{SCRIPT}[U+200B]"

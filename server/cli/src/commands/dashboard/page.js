@@ -343,6 +343,9 @@ function drawList() {
     hold => row(hold, hold.owner, brief(hold.held_ms), el("time", {}, clock(hold.to_ms)), hold.ending));
   $("locks").hidden = !locks.length;
   $("lost").hidden = !holds.length;
+  const typed = $("prefix").value;
+  Object.assign($("typed"), { href: to(typed), hidden: !typed });
+  say($("typed"), `Open the lock “${typed}”`);
   say($("hint"), hints(!locks.length && !holds.length).filter(Boolean).join(" "));
   $("more").hidden = tab !== "all" || !state.next || state.listed.length >= LISTED_MAX;
   morph($("show-lost").lastChild, el(lost?.count ? "b.loss" : "b", {}, lost?.holds && count(lost.count) + (lost.more ? "+" : "")));
@@ -640,7 +643,13 @@ addEventListener("keydown", event => {
     if (state.form) { state.form = null; drawLock(); } else if (state.open != null) close(); else { $("prefix").blur(); }
     return;
   }
-  if (event.target === $("prefix") && ["Enter", "ArrowDown"].includes(event.key)) { event.preventDefault(); rowLinks()[0]?.focus(); }
+  if (event.target === $("prefix") && ["Enter", "ArrowDown"].includes(event.key)) {
+    event.preventDefault();
+    // The rows may still be those of an earlier filter.
+    const typed = $("prefix").value;
+    const first = rowLinks().find(link => link.hash.startsWith(to(typed)));
+    if (first) first.focus(); else if (typed && event.key === "Enter") open(typed);
+  }
   if (event.target.matches("input")) return;
   const links = rowLinks(), step = { j: 1, ArrowDown: 1, k: -1, ArrowUp: -1 }[event.key];
   if (event.key === "/") { if (state.open != null && innerWidth <= 900) close(); $("prefix").focus(); }
