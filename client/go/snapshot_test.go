@@ -3,13 +3,24 @@ package raftlock
 import (
 	"bytes"
 	"crypto/rand"
-	"io"
+	"os"
+	"os/exec"
 	"testing"
 )
 
 // Machines that are restored from one snapshot can draw the same random numbers.
 func TestRequestIDsDifferAlthoughTheRandomNumbersRepeat(t *testing.T) {
-	defer func(before io.Reader) { rand.Reader = before }(rand.Reader)
+	t.Parallel()
+	// Other tests' connections use rand.Reader too, so only a new process may replace it.
+	if os.Getenv("REPEAT_RANDOM_NUMBERS") == "" {
+		child := exec.Command(os.Args[0], "-test.run=^"+t.Name()+"$")
+		child.Env = append(os.Environ(), "REPEAT_RANDOM_NUMBERS=1")
+		if output, err := child.CombinedOutput(); err != nil {
+			t.Fatalf("%v: %s", err, output)
+		}
+		return
+	}
+
 	rand.Reader = bytes.NewReader(make([]byte, 1024))
 	f := serve(t, nil)
 	client := connect(t, f)
