@@ -2,17 +2,20 @@ package raftlock
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/pem"
 	"errors"
 	"fmt"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"regexp"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -29,11 +32,15 @@ const (
 type credentials struct {
 	token func() string
 	tls   func() *tls.Config
+
+	reloads []*reloadStatus
 }
 
 func loadCredentials(config Config) (c credentials, err error) {
 	if config.hasToken() {
-		if c.token, err = reloading(config.readToken); err != nil {
+		status := &reloadStatus{path: config.AuthTokenFile, logger: config.Logger}
+		c.reloads = append(c.reloads, status)
+		if c.token, err = reloading(config.readToken, status); err != nil {
 			return c, invalid("%w", err)
 		}
 	}
@@ -51,17 +58,71 @@ func loadCredentials(config Config) (c credentials, err error) {
 	}
 	if config.TLS != "" {
 		folder := tlsFolder{path: config.TLS}
-		if c.tls, err = reloading(folder.read); err != nil {
+		status := &reloadStatus{path: config.TLS, logger: config.Logger}
+		c.reloads = append(c.reloads, status)
+		if c.tls, err = reloading(folder.read, status); err != nil {
 			return c, invalid("certificate directory %s: %w", config.TLS, err)
 		}
 	}
 	return c, nil
 }
 
+// reloadFailures describes the files whose last reload failed.
+func (c credentials) reloadFailures() (failures []string) {
+	for _, status := range c.reloads {
+		if failure := status.failure.Load(); failure != nil {
+			failures = append(failures, *failure)
+		}
+	}
+	return failures
+}
+
+// explainRejection adds the failed reloads to an authentication error, which they may have caused.
+func (c credentials) explainRejection(err error) error {
+	if refusal(err).Code != "unauthenticated" {
+		return err
+	}
+
+	explained := refusal(err)
+	for _, failure := range c.reloadFailures() {
+		explained.Message += "; " + failure
+	}
+	return &explained
+}
+
+// reloadStatus tracks the reloads of the auth token file or the certificate directory.
+type reloadStatus struct {
+	// path is safe to show after the first read, which proves that it is not a misplaced token.
+	path   string
+	logger *slog.Logger // may be nil
+
+	failure        atomic.Pointer[string] // nil unless the last reload failed
+	failuresInARow int
+}
+
+// record notes the result of a reload. It must not be called concurrently.
+func (s *reloadStatus) record(err error) {
+	if err == nil {
+		s.failure.Store(nil)
+		s.failuresInARow = 0
+		return
+	}
+
+	failure := fmt.Sprintf("cannot reload %s: %v", s.path, err)
+	s.failure.Store(&failure)
+
+	// A single failure may be a half-written file. A logger that blocks must not stop renewals.
+	s.failuresInARow++
+	if s.failuresInARow == 2 {
+		logger := cmp.Or(s.logger, slog.Default())
+		go logger.Warn("raftlock: continuing with the previous credentials", "error", failure)
+	}
+}
+
 // reloading reads a value, and returns a getter that rereads it when it is older than readInterval.
 // A failed reread keeps the old value, because the files may be half written. Only one read runs at
 // a time.
-func reloading[T any](read func() (T, error)) (func() T, error) {
+func reloading[T any](read func() (T, error), status *reloadStatus) (func() T, error) {
 	var mu sync.Mutex
 	var reading context.Context
 	value, err := read()
@@ -79,6 +140,7 @@ func reloading[T any](read func() (T, error)) (func() T, error) {
 				defer mu.Unlock()
 				reading = nil
 				readAt = now()
+				status.record(err)
 				if err == nil {
 					value = fresh
 				}

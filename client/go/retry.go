@@ -74,7 +74,7 @@ func (c *cluster) retry(
 				}
 			}
 			if err == nil || !isRetryable(err) {
-				return err
+				return c.explainRejection(err)
 			}
 			if ctx.Err() != nil {
 				break // the call has ended, which is not the server's fault

@@ -21,9 +21,16 @@ const TOKEN_BYTES_MAX = 15 * 1024;
 class Credentials {
   #context;
   #token;
+  #reporter;
+  /** @type {Map<string, string>} The paths whose last reload failed, and a message for each. */
+  #failures = new Map();
 
-  /** @param {import("./options.js").Settings} settings */
-  constructor({ tls, tlsPem, authToken, authTokenFile }) {
+  /**
+   * @param {import("./options.js").Settings} settings
+   * @param {import("./events.js").Reporter} reporter
+   */
+  constructor({ tls, tlsPem, authToken, authTokenFile }, reporter) {
+    this.#reporter = reporter;
     this.scheme = tls || tlsPem ? "https" : "http";
     if (tlsPem) {
       const context = contextFromMemory(tlsPem);
@@ -31,13 +38,16 @@ class Credentials {
     } else if (tls) {
       const folder = resolve(tls);
       const needed = new Set(["ca.crt"]);
-      this.#context = current(() => contextFromFiles(folder, needed));
+      this.#context = this.#reloading(folder, () => contextFromFiles(folder, needed));
     }
     if (authTokenFile) {
       const file = resolve(authTokenFile);
-      this.#token = current(() => about("auth token file", () => bearer(readToken(file))));
+      this.#token = this.#reloading(file, () =>
+        about("auth token file", () => bearer(readToken(file))),
+      );
     } else if (authToken) {
-      this.#token = current(() => bearer(authToken));
+      const header = bearer(authToken);
+      this.#token = () => header;
     }
   }
 
@@ -63,6 +73,56 @@ class Credentials {
       checkServerIdentity: (_, { raw }) => wrongName(new X509Certificate(raw), host),
     });
   }
+
+  /** Describes the files whose last reload failed. */
+  reloadFailures() {
+    return [...this.#failures.values()];
+  }
+
+  /**
+   * Adds the failed reloads to an authentication error, which they may have caused.
+   * @param {import("./wire.js").Failure} failure
+   */
+  explain(failure) {
+    if (failure.code !== "unauthenticated") return failure;
+    return { ...failure, message: [failure.message, ...this.reloadFailures()].join("; ") };
+  }
+
+  /**
+   * Calls `read` now, and returns a getter that refreshes the value periodically and keeps the last
+   * successful result.
+   * @template T
+   * @param {string} path Safe to show after the first read, which proves that it is not a misplaced
+   *   auth token.
+   * @param {() => T} read
+   */
+  #reloading(path, read) {
+    let value = read();
+    let readAt = now();
+    let failuresInARow = 0;
+
+    return () => {
+      if (now() - readAt < READ_INTERVAL) return value;
+      readAt = now();
+      try {
+        value = read();
+        this.#failures.delete(path);
+        failuresInARow = 0;
+      } catch (error) {
+        const failure = `cannot reload ${path}: ${Object(error).message}`;
+        this.#failures.set(path, failure);
+
+        // A single failure may be a half-written file. The warning is deferred, so that the logger
+        // does not run in the middle of a request.
+        failuresInARow++;
+        if (failuresInARow === 2) {
+          const warning = `${failure}; continuing with the previous credentials`;
+          queueMicrotask(() => this.#reporter.warn(warning));
+        }
+      }
+      return value;
+    };
+  }
 }
 
 /**
@@ -81,27 +141,6 @@ function wrongName(certificate, host) {
     : new Error(
         `server certificate is valid for ${certificate.subjectAltName ?? "no hosts"}, not ${host}`,
       );
-}
-
-/**
- * Calls `read` now, and returns a getter that refreshes the value periodically and keeps the last
- * successful result.
- * @template T
- * @param {() => T} read
- */
-function current(read) {
-  let value = read();
-  let readAt = now();
-  return () => {
-    if (now() - readAt < READ_INTERVAL) return value;
-    readAt = now();
-    try {
-      value = read();
-    } catch {
-      // The files may be half written, so the previous value stays in use.
-    }
-    return value;
-  };
 }
 
 /**

@@ -70,7 +70,7 @@ async function* streamStates(cluster, request, { signal, known }) {
     }
     seen = { cluster: opened.cluster, revision: stream.revision };
     const { failure } = stream;
-    if (!isRetryable(failure)) throw toError(failure);
+    if (!isRetryable(failure)) throw toError(cluster.endpoints.credentials.explain(failure));
     if (failure.code !== "aborted") {
       opened.route.link.reconnect(opened.route.connection);
       cluster.endpoints.failOver(opened.route.server, failure);

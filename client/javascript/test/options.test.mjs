@@ -10,7 +10,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { inspect } from "node:util";
 import { Client } from "raftlock";
 import { clientSettings } from "../src/options.js";
-import { LONG, NEVER, TOGETHER, aborted, fake, listen, observed } from "./fake.mjs";
+import { LONG, NEVER, TOGETHER, aborted, fake, listen, observed, refusal } from "./fake.mjs";
 
 const root = mkdtempSync(join(tmpdir(), "raftlock-"));
 for (const ca of ["ours", "theirs"]) {
@@ -104,6 +104,45 @@ describe("options", TOGETHER, () => {
     while (calls.GetLock.at(-1)?.headers.authorization !== "Bearer next") {
       await sleep(100, 0, t).then(() => client.get("a"));
     }
+  });
+
+  it("warns once of a token file that cannot be reloaded, and names it in errors", async (t) => {
+    const rejected = () => refusal("unauthenticated");
+    const server = await fake(t, { GetLock: rejected, Renew: rejected });
+    const authTokenFile = join(root, "vanishing-token");
+    writeFileSync(authTokenFile, "secret");
+    const { client, warnings } = observed(t, [server], { authTokenFile });
+    const errorAfterReload = () => sleep(1100).then(() => client.get("a").catch(String));
+    const cause = /cannot reload .*vanishing-token: .*ENOENT/;
+
+    rmSync(authTokenFile);
+    const error = String(await errorAfterReload());
+    assert.match(error, /^PermissionDenied: unauthenticated/);
+    assert.match(error, cause);
+    assert.doesNotMatch(error, /secret/);
+
+    await errorAfterReload();
+    await errorAfterReload();
+    assert.equal(warnings.length, 1);
+    assert.match(warnings[0], cause);
+
+    const lock = await client.lock("a", { ttl: 3000 });
+    assert.match((await aborted(lock.signal)).message, cause);
+
+    writeFileSync(authTokenFile, "secret");
+    assert.doesNotMatch(String(await errorAfterReload()), cause);
+  });
+
+  it("warns of a certificate that cannot be reloaded, and names it in errors", async (t) => {
+    const tls = folder("theirs");
+    const server = { endpoint: await secureServer() };
+    const { client, warnings } = observed(t, [server], { tls, connectTimeout: 8000 });
+    const cause = /cannot reload .*tls\.key: ENOENT/;
+
+    rmSync(join(tls, "tls.key"));
+    await assert.rejects(client.get("a"), { name: "Unavailable", message: cause });
+    assert.equal(warnings.length, 1);
+    assert.match(warnings[0], cause);
   });
 
   it("sends an auth token of up to 15 KiB", async (t) => {

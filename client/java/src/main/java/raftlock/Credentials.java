@@ -36,9 +36,7 @@ final class Credentials {
         tokenFile =
                 file == null
                         ? null
-                        : new Reloading<>(
-                                old -> checked(readToken(file), "the auth token in " + file),
-                                TOKEN_READ_INTERVAL);
+                        : new Reloading<>(old -> loadToken(file, old), TOKEN_READ_INTERVAL);
     }
 
     /**
@@ -69,6 +67,13 @@ final class Credentials {
         return tls.get();
     }
 
+    /** Text to append to an error: the files whose last reload failed, if any. */
+    String reloadFailures() {
+        var ofToken = tokenFile == null ? "" : tokenFile.failureSuffix();
+        var ofTls = tls instanceof Reloading<?> files ? files.failureSuffix() : "";
+        return ofToken + ofTls;
+    }
+
     /** The text of a file, without byte order marks. */
     static String read(Path file) {
         try (var in = new FileInputStream(file.toFile())) {
@@ -76,6 +81,12 @@ final class Credentials {
         } catch (IOException error) {
             throw new RaftLockException(Kind.INVALID, "cannot read " + error.getMessage(), error);
         }
+    }
+
+    /** An error shows the path only after a first read has proved that it is a file. */
+    private static String loadToken(Path file, String previous) {
+        var text = previous == null ? readToken(file) : read(file);
+        return checked(text, "the auth token in " + file);
     }
 
     /**

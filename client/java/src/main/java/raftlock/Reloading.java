@@ -23,6 +23,9 @@ final class Reloading<T> implements Supplier<T> {
     private boolean isReading;
     private String warning = "";
 
+    /** Why the last read failed, or null. */
+    private volatile String failure;
+
     /**
      * `reader` receives the previous value. The constructor makes the first call, with null, and
      * propagates any exception.
@@ -55,6 +58,12 @@ final class Reloading<T> implements Supplier<T> {
             pending = Background.now() - lastRead >= interval ? read() : settled;
         }
         pending.join();
+    }
+
+    /** Text to append to an error: why the last read failed, or nothing if it succeeded. */
+    String failureSuffix() {
+        var why = failure;
+        return why == null ? "" : "; cannot reload the credentials: " + why;
     }
 
     private synchronized CompletableFuture<Void> read() {
@@ -92,6 +101,7 @@ final class Reloading<T> implements Supplier<T> {
      */
     private synchronized boolean endRead(String problem) {
         isReading = false;
+        failure = problem;
         if (problem == null || problem.equals(warning)) {
             return false;
         }

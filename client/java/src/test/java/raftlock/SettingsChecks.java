@@ -144,6 +144,43 @@ final class SettingsChecks {
                         .contains("secret"));
     }
 
+    static void errorsNameATokenFileThatCannotBeReloaded(FakeServer server) throws Exception {
+        var rejected = "{'code':'unauthenticated','message':'unknown auth token'}";
+        server.on("GetLock", (request, count) -> rejected);
+        server.on("Renew", (request, count) -> rejected);
+        var file = Files.writeString(Files.createTempFile("token", ""), "secret");
+        var client =
+                Checks.patient(RaftLock.builder().endpoints(server.endpoint()).authTokenFile(file));
+        var cause = file + " (No such file or directory)";
+
+        Files.delete(file);
+        until(() -> rejection(client).contains(cause));
+        equal(false, rejection(client).contains("secret"));
+
+        var request = client.lock("a").ttl(Duration.ofSeconds(3));
+        fails(Kind.LOST, cause, () -> request.run(guard -> Checks.untilInterrupted()));
+
+        Files.writeString(file, "secret");
+        until(() -> rejection(client).equals("unknown auth token"));
+    }
+
+    private static String rejection(RaftLock client) {
+        try {
+            return fails(Kind.DENIED, "unknown auth token", () -> client.get("a")).getMessage();
+        } catch (Exception other) {
+            throw new AssertionError(other);
+        }
+    }
+
+    static void errorsNameACertificateThatCannotBeReloaded(FakeServer server) throws Exception {
+        var folder = Checks.withTls().clientTls;
+        var client = RaftLock.builder().endpoints(server.endpoint()).tls(folder).build();
+        var key = folder.resolve("tls.key");
+
+        Files.delete(key);
+        fails(Kind.UNAVAILABLE, key + " (No such file or directory)", () -> client.get("a"));
+    }
+
     static void aTokenFileThatHangsStopsNoRenewal(FakeServer server) throws Exception {
         var file = Files.writeString(Files.createTempFile("token", ""), "first");
         var client =
