@@ -6,7 +6,6 @@ import ssl
 import tempfile
 from pathlib import Path
 
-import pytest
 from raftlock_harness import PATIENT_ELECTIONS, ROOT, Rig, attempt, run, until
 from raftlock_harness.namespaces import private_loopback
 
@@ -14,11 +13,6 @@ DEPLOY = ROOT / "deploy"
 
 #: Of each server. The tutorial scrapes every 5 s.
 SCRAPES = 5
-
-
-@pytest.fixture(autouse=True)
-def prometheus_in_path(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PATH", str(ROOT / "target/external/promtool/usr/bin"), prepend=":")
 
 
 def test_the_configuration_is_valid() -> None:
@@ -43,6 +37,7 @@ def test_a_server_with_the_systemd_configuration_has_valid_metrics(rig: Rig) -> 
     status, metrics = server.request(server.http_port, "/metrics")
     assert status == 200 and "raftlock_ready 1" in metrics
     run("promtool", "check", "metrics", stdin=metrics)
+    until("the server has a history file", lambda: list(rig.dir.glob("n1-*/history.db")))
 
 
 def test_the_check_for_stuck_locks(rig: Rig) -> None:
@@ -105,5 +100,7 @@ def test_the_secure_cluster_tutorial(rig: Rig) -> None:
             assert line in shell.output()
         shell.wait_until("each server is scraped several times", lambda: (query("min(count_over_time(up[1h]))") or 0) >= SCRAPES)
         assert query("min(min_over_time(up[1h]))") == 1, "a scrape failed"
+        history = ["raftlock", "history", "report:daily", "--endpoints=127.0.0.1:15101", f"--tls={directory}/certs/oncall"]
+        shell.wait_until("the history has the released lock", lambda: "released" in run(*history))
         Path(directory, "stop").touch()
         assert shell.wait() == 0
