@@ -63,7 +63,8 @@ serviceAccountTokens:
 #   - {issuer: https://login.example.com, configMap: login-keys, key: jwks.json}
 oidcIssuers: []
 
-# Size of each server's lock history, in MiB or GiB (not Mi or Gi), such as 256MiB. Default: no persistent history.
+# Size of each server's lock history, which records lock names and owners, in MiB or GiB (not Mi or Gi). 0MiB turns it off.
+# Default: 256MiB, unless extraArgs or extraEnv sets the size or names a configuration file.
 history: ""
 
 # Additional flags for `raftlock serve`, each as --flag=value, such as [--log-format=json].

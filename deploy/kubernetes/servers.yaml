@@ -79,6 +79,8 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: RAFTLOCK_BOOTSTRAP_EXPECT
               valueFrom: {configMapKeyRef: {name: raftlock-bootstrap, key: servers}}
+            # Records who held each lock, for `raftlock history`. 0 turns it off.
+            - {name: RAFTLOCK_HISTORY, value: 256MiB}
           ports:
             - {name: clients, containerPort: 50051}
             - {name: peers, containerPort: 50052}

@@ -28,6 +28,16 @@ Two things can remove a value, even one with a default in values.yaml:
 {{- end }}
 {{- end }}
 
+{{/*
+Non-empty if the values set the size of the history, or name a configuration file that may set it. The default must not override that
+size, because a server erases the excess. It is not in values.yaml, where it would be indistinguishable from a size that the user chose.
+*/}}
+{{- define "raftlock.historyIsConfigured" -}}
+{{- if .Values.history }}true{{ end }}
+{{- range .Values.extraArgs }}{{ if regexMatch "^--(history|config)(=|$)" . }}true{{ end }}{{ end }}
+{{- range .Values.extraEnv }}{{ if has .name (list "RAFTLOCK_HISTORY" "RAFTLOCK_CONFIG") }}true{{ end }}{{ end }}
+{{- end }}
+
 {{- define "raftlock.labels" -}}
 {{- with .Values.commonLabels }}
   labels: {{ toJson . }}

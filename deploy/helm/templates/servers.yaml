@@ -110,6 +110,10 @@ spec:
               {{- else }}
               valueFrom: {configMapKeyRef: {name: raftlock-bootstrap, key: servers}}
               {{- end }}
+            {{- if not (include "raftlock.historyIsConfigured" .) }}
+            # Records who held each lock, for `raftlock history`. 0 turns it off.
+            - {name: RAFTLOCK_HISTORY, value: 256MiB}
+            {{- end }}
             {{- range .Values.extraEnv }}
             - {{ toJson . }}
             {{- end }}

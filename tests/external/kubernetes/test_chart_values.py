@@ -18,6 +18,8 @@ Objects = dict[str, Json]
 HOOKS = {"Job/raftlock-upgrade-check", "Job/raftlock-rollback-check"}
 WORKLOADS = {"StatefulSet/raftlock", "Deployment/raftlock-redis", "Deployment/raftlock-dashboard", *HOOKS}
 
+DEFAULT_HISTORY = {"name": "RAFTLOCK_HISTORY", "value": "256MiB"}
+
 #: The values that the templates cannot do without, although the schema lets them be absent.
 NEEDED = [
     "clusterDomain",
@@ -44,6 +46,13 @@ def pods(objects: Objects) -> Objects:
 
 def containers(objects: Objects) -> list[Json]:
     return [one for pod in pods(objects).values() for one in pod["spec"].get("initContainers", []) + pod["spec"]["containers"]]
+
+
+def history_settings(objects: Objects) -> list[Json]:
+    """The server's flags and environment variables that set the size of the history."""
+    server = pods(objects)["StatefulSet/raftlock"]["spec"]["containers"][0]
+    flags = [flag for flag in server["args"] if flag.startswith("--history")]
+    return flags + [variable for variable in server["env"] if variable["name"] == "RAFTLOCK_HISTORY"]
 
 
 @pytest.fixture(scope="module")
@@ -81,7 +90,32 @@ def test_existing_values_render_the_same_objects(previous: Path, values: list[st
     # The servers choose the number of voters themselves, and an existing cluster keeps its target.
     server = before["StatefulSet/raftlock"]["spec"]["template"]["spec"]["containers"][0]
     server["env"] = [variable for variable in server["env"] if variable["name"] != "RAFTLOCK_VOTERS"]
+    # The history is on by default.
+    if values != EVERYTHING:
+        server["env"].append(DEFAULT_HISTORY)
     assert render(values, *flags) == before
+
+
+def test_the_history_is_on_by_default() -> None:
+    assert history_settings(render([])) == [DEFAULT_HISTORY]
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        "history=1GiB",
+        "history=0MiB",
+        "extraArgs={--history=1GiB}",
+        "extraArgs={--config=/extra/raftlock.toml}",
+        "extraEnv[0].name=RAFTLOCK_HISTORY,extraEnv[0].value=1GiB",
+        "extraEnv[0].name=RAFTLOCK_HISTORY,extraEnv[0].valueFrom.configMapKeyRef.name=a,extraEnv[0].valueFrom.configMapKeyRef.key=b",
+        "extraEnv[0].name=RAFTLOCK_CONFIG,extraEnv[0].value=/extra/raftlock.toml",
+        "history=256MiB,extraEnv[0].name=RAFTLOCK_HISTORY,extraEnv[0].value=1MiB",
+    ],
+)
+def test_an_upgrade_keeps_the_size_of_a_history(previous: Path, values: str) -> None:
+    """A server erases whatever exceeds a smaller size."""
+    assert history_settings(render([values])) == history_settings(render([values], chart=previous))
 
 
 @pytest.mark.parametrize("values", [[], EVERYTHING], ids=["defaults", "everything"])
