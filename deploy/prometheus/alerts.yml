@@ -114,6 +114,28 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "More than 5 leases of {{ $labels.job }} have expired in 10 minutes. Clients are crashing, pausing or partitioned"}
 
+      - alert: RaftLockWaitsTimingOut
+        # The window is shorter than `for`, so one burst of timeouts does not fire this alert.
+        expr: sum by (job) (increase(raftlock_waits_total{end="timeout"}[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Waits for locks of {{ $labels.job }} keep timing out. Find the lock with `raftlock list --waiting`, or by the HELD column of `raftlock list`"
+
+      - alert: RaftLockJobOverrunning
+        expr: max by (job) (raftlock_jobs_overrunning) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A periodic job of {{ $labels.job }} has been running for longer than its period. Find its lock by the HELD column of `raftlock list`"
+
+      - alert: RaftLockJobFailed
+        # Only a warning, because another host or a later run may make up for the failure.
+        expr: sum by (job) (increase(raftlock_job_failures_total[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A periodic job of {{ $labels.job }} failed or was terminated. For its lock name, search the servers' logs for `a periodic job ended without being marked done`"
+
       - alert: RaftLockNoNewLocks
         expr: sum by (job, reason) (increase(raftlock_refused_total{reason=~"disk|table"}[2m])) > 0
         labels: {severity: critical}

@@ -16,6 +16,56 @@ tests:
           - exp_labels: {job: a, severity: warning}
             exp_annotations: {summary: "More than 5 leases of a have expired in 10 minutes. Clients are crashing, pausing or partitioned"}
 
+  - name: waits keep timing out across a leader change, while other clusters have one burst of timeouts, or none
+    interval: 1m
+    input_series:
+      - {series: 'raftlock_waits_total{job="a", instance="n1", end="timeout"}', values: "0+1x5 5x14"}
+      - {series: 'raftlock_waits_total{job="a", instance="n2", end="timeout"}', values: "0x5 1+1x14"}
+      - {series: 'raftlock_waits_total{job="b", instance="n3", end="timeout"}', values: "0 100 200 300x17"}
+      - {series: 'raftlock_waits_total{job="c", instance="n4", end="timeout"}', values: "7x20"}
+      - {series: 'raftlock_waits_total{job="c", instance="n4", end="granted"}', values: "0+100x20"}
+      - {series: 'raftlock_waits_total{job="c", instance="n4", end="done"}', values: "0+2x20"}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: RaftLockWaitsTimingOut}
+      - eval_time: 11m
+        alertname: RaftLockWaitsTimingOut
+        exp_alerts:
+          - exp_labels: {job: a, severity: warning}
+            exp_annotations:
+              summary: "Waits for locks of a keep timing out. Find the lock with `raftlock list --waiting`, or by the HELD column of `raftlock list`"
+
+  - name: a job hangs until it is revoked, and a job in another cluster overruns briefly
+    interval: 30s
+    input_series:
+      - {series: 'raftlock_jobs_overrunning{job="a", instance="n1"}', values: "0 1x8 0x2"}
+      - {series: 'raftlock_jobs_overrunning{job="a", instance="n2"}', values: "0 1x8 0x2"}
+      - {series: 'raftlock_jobs_overrunning{job="b", instance="n3"}', values: "0 1 1 0x9"}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: RaftLockJobOverrunning}
+      - eval_time: 90s
+        alertname: RaftLockJobOverrunning
+        exp_alerts:
+          - exp_labels: {job: a, severity: warning}
+            exp_annotations:
+              summary: "A periodic job of a has been running for longer than its period. Find its lock by the HELD column of `raftlock list`"
+      - {eval_time: 5m, alertname: RaftLockJobOverrunning}
+
+  - name: one run of a job fails, and a server of another cluster restarts long after a failure
+    interval: 1m
+    input_series:
+      - {series: 'raftlock_job_failures_total{job="a", instance="n1"}', values: "0x4 1x20"}
+      - {series: 'raftlock_job_failures_total{job="a", instance="n2"}', values: "0x25"}
+      - {series: 'raftlock_job_failures_total{job="b", instance="n3"}', values: "3x4 0x20"}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: RaftLockJobFailed}
+      - eval_time: 5m
+        alertname: RaftLockJobFailed
+        exp_alerts:
+          - exp_labels: {job: a, severity: warning}
+            exp_annotations:
+              summary: "A periodic job of a failed or was terminated. For its lock name, search the servers' logs for `a periodic job ended without being marked done`"
+      - {eval_time: 21m, alertname: RaftLockJobFailed}
+
   - name: a cluster that has lost its leader for good
     interval: 30s
     input_series:
