@@ -2,11 +2,14 @@
 
 #![cfg(target_os = "linux")]
 
+use std::net::TcpListener;
+use std::thread;
+
 use chrono::DateTime;
 use raftlock::Client;
 use serde_json::Value;
 
-use crate::cli_support::{Server, until};
+use crate::cli_support::{Server, finish, raftlock, until};
 
 fn server_with_history() -> Server {
     Server::with(|serve| _ = serve.arg("--history=16MiB"))
@@ -96,4 +99,23 @@ fn why_names_the_last_holder_of_a_free_lock_only_if_all_holds_are_recorded() {
             assert_eq!(why, "job is free\n");
         }
     }
+}
+
+#[test]
+fn a_hold_that_ends_during_the_search_is_shown_once() {
+    let server = server_with_history();
+    server.run(["lock", "job", "--id=ann"]).exits(0);
+
+    // The search waits for this endpoint until it closes.
+    let slow = TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoints = format!("--endpoints={},{}", server.address, slow.local_addr().unwrap());
+    let search = raftlock(["history", "job", "--json", &endpoints]);
+    let search = thread::spawn(|| finish(search));
+
+    let connection = slow.accept().unwrap();
+    server.run(["unlock", "job", "--id=ann"]).exits(0);
+    drop((slow, connection));
+
+    let history = search.join().unwrap().exits(0).json();
+    assert_eq!(history["holds"].as_array().map(Vec::len), Some(1), "{history}");
 }

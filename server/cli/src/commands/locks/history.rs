@@ -4,7 +4,7 @@
 //! incomplete, because the server was down or skipped short holds under load. So this command
 //! queries all servers and merges their results.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -151,24 +151,25 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         )));
     }
 
+    // Read the current holds first, so that a hold which ends in between is not missed. That needs a
+    // leader. Without one, still print the past holds, which matter most during an outage.
+    let limit = args.limit as usize;
+    let (current, no_leader) = match current_holds(&args, limit, target).await {
+        Ok(current) => (current, None),
+        Err(failure @ Failure::NoLeader(_)) => (Vec::new(), Some(failure)),
+        Err(failure) => return Err(failure),
+    };
+
     let request = build_request(&args);
     let results = ask_each(&request, target).await;
     let failed_servers = FailedServers::of(&results);
     let responses = calls::successful_responses(results)?;
 
-    let limit = args.limit as usize;
     let mut holds = merged(&responses, limit);
+    add_current_holds(&mut holds, current, &args);
     // Long names and reasons can fill a response before the limit is reached.
     let is_truncated = responses.iter().any(|response| response.more);
     let coverage = Coverage::of(responses, &request);
-
-    // Reading the current holds needs a leader. Without one, still print the past holds, which
-    // matter most during an outage.
-    let no_leader = match add_current_holds(&mut holds, &args, target).await {
-        Ok(()) => None,
-        Err(failure @ Failure::NoLeader(_)) => Some(failure),
-        Err(failure) => return Err(failure),
-    };
 
     let report = Report {
         limit_reached: is_truncated || holds.len() >= limit,
@@ -204,23 +205,21 @@ fn build_request(args: &Args) -> HistoryRequest {
     }
 }
 
-/// Appends the current holds to the past `holds`, and drops the oldest if they exceed --limit.
-/// Leaves `holds` unchanged on failure.
-async fn add_current_holds(
-    holds: &mut Vec<PastHold>,
-    args: &Args,
-    target: &Target,
-) -> Result<(), Failure> {
+/// Appends the `current` holds to the past `holds`, and drops the oldest if they exceed --limit.
+fn add_current_holds(holds: &mut Vec<PastHold>, mut current: Vec<PastHold>, args: &Args) {
+    let ended: BTreeSet<u64> = holds.iter().map(|hold| hold.fencing_token).collect();
+    current.retain(|hold| !ended.contains(&hold.fencing_token));
+
     // Past and current holds share --limit. If the user named a lock, its current holds take
     // priority. Otherwise current holds get only the room that the past holds leave.
     let limit = args.limit as usize;
-    let room = if args.resource.is_some() { limit } else { limit - holds.len() };
-    let current = current_holds(args, room, target).await?;
+    if args.resource.is_none() {
+        current.truncate(limit - holds.len());
+    }
 
     let excess = (holds.len() + current.len()).saturating_sub(limit);
     holds.drain(..excess);
     holds.extend(current);
-    Ok(())
 }
 
 impl FailedServers {
