@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::cli_incidents::{list_stopped, paste};
-use crate::cli_support::{Done, Server, finish, raftlock};
+use crate::cli_support::{Done, Running, Server, finish, raftlock, until};
 use crate::support::Processes;
 
 fn every(server: &Server, flags: &str) -> Done {
@@ -112,4 +112,25 @@ fn a_start_so_old_that_the_next_run_is_due_gets_a_warning() {
     assert_eq!(ran.complains(&["--started-at", "already due"]).stdout, "ran\n");
     let ran = every(&server, "1d --min-gap 22h --started-at 21h");
     assert!(!ran.stderr.contains("already due"), "{}", ran.stderr);
+}
+
+#[test]
+fn a_backlog_runs_once_and_the_coalesced_run_only_warns() {
+    let server = Server::start();
+    server.run(["lock", "job", "--ttl=1h"]).exits(0);
+    let queue = |started_at, place: u64| {
+        let line =
+            ["once", "job", "--every=1d", "--started-at", started_at, "sh", "-c", "echo ran >&2"];
+        let run = Running::start(server.command(line));
+        until("it waits", || server.run(["get", "job", "--json"]).json()["queue_length"] == place);
+        run
+    };
+    let mut yesterday = queue("24h", 1);
+    let mut today = queue("0", 2);
+    server.run(["unlock", "job"]).exits(0);
+
+    assert_eq!([yesterday.wait().code(), today.wait().code()], [Some(0); 2]);
+    assert!(yesterday.rest().lines().any(|line| line == "ran"));
+    let warning = today.rest();
+    assert!(warning.contains("coalesced") && warning.lines().count() == 1, "{warning}");
 }
