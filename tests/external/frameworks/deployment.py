@@ -3,19 +3,24 @@ Runs an application on several hosts that share one server, and controls their w
 
 An application's work consists of steps. A step appends `HOST starts STEP` to the file `events`, waits until the test lets it finish, and
 appends `HOST ends STEP`. A test therefore decides what happens during a step, and asserts the order of events.
+A blocking step in Python can also hang or fail, and appends `overlaps` instead of `starts` if another process is running it.
 """
 
+import json
 import os
 import signal
-from collections.abc import Callable
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from http.client import HTTPConnection
-from typing import Any
+from typing import Any, Literal
 
 from projects import Command
 from raftlock_harness import PATIENT_ELECTIONS, WAIT_SECONDS, Process, Rig, until
 from raftlock_harness.rig import LOOPBACK
+
+#: The first two hang forever. `error` raises an exception when the step may finish.
+Fault = Literal["sleep", "deadlock", "error"]
 
 
 class Request:
@@ -84,6 +89,26 @@ class Deployment:
     def let_finish(self, step: str) -> None:
         """Applies to all hosts, and to later runs of the step."""
         (self.rig.dir / f"finish-{step}").touch()
+
+    @contextmanager
+    def fault(self, step: str, fault: Fault) -> Iterator[None]:
+        """Applies to the runs of the step that start inside the block."""
+        self.write(f"fault-{step}", fault)
+        yield
+        (self.rig.dir / f"fault-{step}").unlink()
+
+    def outage(self) -> AbstractContextManager[None]:
+        return self._server.process.frozen()
+
+    def shorten(self, **seconds: float | None) -> None:
+        """Sets the times in `projects.TIMES` for the hosts that start from now on. The other times are as shipped."""
+        self.env["TIMES"] = json.dumps({name: value for name, value in seconds.items() if value is not None})
+
+    def write(self, name: str, text: str) -> None:
+        """Replaces a file atomically, because an application may be reading it."""
+        draft = self.rig.dir / "draft"
+        draft.write_text(text)
+        draft.replace(self.rig.dir / name)
 
     def holders(self, lock: str) -> list[Any]:
         return list(self._state(lock)["holders"])

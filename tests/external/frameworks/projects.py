@@ -1,7 +1,7 @@
 """
 Builds the applications in `apps/` with our examples and README snippets, as a user would.
 
-The examples and READMEs are always this checkout's. To run them on another release, set CLIENTS to its `client` directory, BUILT_SDK to
+The examples, guides and READMEs are always this checkout's. To run them on another release, set CLIENTS to its `client` directory, BUILT_SDK to
 the directory of its Python extension, and RAFTLOCK_PROGRAM to its binary.
 """
 
@@ -20,12 +20,20 @@ BUILT_SDK = Path(os.environ.get("BUILT_SDK") or ROOT / "target/debug").absolute(
 #: Go's first build compiles its standard library.
 BUILD_SECONDS = 600
 
-#: The examples leave their work to the reader. This is the only change to them: each placeholder, and what replaces it.
+#: The examples leave their work to the reader. This lists each placeholder, and what replaces it.
 WORK = {
     "apscheduler_jobs.py": {'print("the report")': 'steps.run("report")'},
     "celery_jobs.py": {'print("the report")': 'steps.run("report")', 'return "sent"': 'steps.run("invoices"); return "sent"'},
     "django_view.py": {'return JsonResponse({"token"': 'steps.run("save"); return JsonResponse({"token"'},
     "fastapi_service.py": {'return {"token"': 'await steps.run_async("save"); return {"token"'},
+}
+
+#: The only other change: a test can shorten these times, if the code sets them. The TTL is a default, so it is set on the client.
+TIMES = {
+    r"(?<=time_limit=)\d+": r'steps.seconds("time_limit", \g<0>)',
+    r"(?<=default_retry_delay=)\d+": r'steps.seconds("retry_delay", \g<0>)',
+    r"(?<=dump_traceback_later\()\d+": r'steps.seconds("watchdog", \g<0>)',
+    r"raftlock\.Client\(\)": 'raftlock.Client(default_ttl=steps.seconds("ttl", 30))',
 }
 
 Command = list[object]
@@ -44,7 +52,8 @@ def python(project: Path) -> Command:
     for app in APPS.glob("*.py"):
         shutil.copy(app, project)
     for example in WORK:
-        (project / example).write_text(with_work(example))
+        (project / example).write_text(with_times(with_work(example)))
+    (project / "watched_leader.py").write_text(with_times(with_watchdog("watched_leader.py")))
     return ["env", f"PYTHONPATH={project}", sys.executable, "-u", "-m"]
 
 
@@ -80,6 +89,18 @@ def with_work(example: str) -> str:
         assert source.count(placeholder) == 1, f"{example} must contain {placeholder} once"
         source = source.replace(placeholder, work)
     return f"import steps\n{source}"
+
+
+def with_times(source: str) -> str:
+    for shipped, adjustable in TIMES.items():
+        source = re.sub(shipped, adjustable, source)
+    return source
+
+
+def with_watchdog(app: str) -> str:
+    guide = (ROOT / "docs/guides/leader-election.md").read_text()
+    [recipe] = re.findall(r"^```python\n(import faulthandler\n.*?)^```", guide, re.MULTILINE | re.DOTALL)
+    return (APPS / app).read_text().replace("# The recipe\n", recipe)
 
 
 def with_snippets(app: str, language: str) -> str:
