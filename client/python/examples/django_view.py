@@ -15,3 +15,5 @@ def save(request: HttpRequest, document: int) -> HttpResponse:
             return JsonResponse({"token": guard.token})  # save the document here, in a transaction that checks the fencing token
     except raftlock.NotAcquired as busy:
         return JsonResponse({"busy": str(busy)}, status=409)
+    except (raftlock.Unavailable, raftlock.LockLost) as error:  # after LockLost, the document may have been saved
+        return JsonResponse({"error": str(error)}, status=503)

@@ -24,5 +24,5 @@ async def save(document: int, request: Request) -> dict[str, int]:
             return {"token": guard.token}  # save the document here, and have your database check the fencing token
     except raftlock.NotAcquired as busy:
         raise HTTPException(409, str(busy)) from busy
-    except (raftlock.Unavailable, raftlock.LockLost) as error:
+    except (raftlock.Unavailable, raftlock.LockLost) as error:  # after LockLost, the document may have been saved
         raise HTTPException(503, str(error)) from error

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from datetime import datetime
+from datetime import UTC, datetime
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 import raftlock
-from raftlock_harness import Cluster, until
+from raftlock_harness import Cluster, Rig, until
 
 
 @pytest.fixture(autouse=True)
@@ -28,23 +30,49 @@ def test_fastapi() -> None:
     assert 0 < tokens[0] < tokens[1]
 
 
-def test_django() -> None:
+def django_status(document: int) -> int:
     from django.conf import settings
     from django.test import RequestFactory
 
-    settings.configure()
+    if not settings.configured:
+        settings.configure()
     import django_view
 
-    assert django_view.save(RequestFactory().post("/"), 8).status_code == 200
+    return int(django_view.save(RequestFactory().post("/"), document).status_code)
+
+
+def test_django() -> None:
+    assert django_status(8) == 200
     with raftlock.Client() as other, other.lock("document:8"):
-        assert django_view.save(RequestFactory().post("/"), 8).status_code == 409
+        assert django_status(8) == 409
 
 
-def test_celery() -> None:
+def test_django_in_an_outage(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    with raftlock.Client(f"127.0.0.1:{rig.port()}", connect_timeout=0.1) as unreachable:
+        monkeypatch.setattr("django_view.locks", unreachable)
+        assert django_status(8) == 503
+
+
+def test_django_after_a_lost_lock(monkeypatch: pytest.MonkeyPatch) -> None:
+    locks = MagicMock()
+    locks.lock().__enter__().token = 1
+    locks.lock().__exit__.side_effect = raftlock.LockLost("lost", cause="revoked")
+    monkeypatch.setattr("django_view.locks", locks)
+    assert django_status(8) == 503
+
+
+def test_celery(monkeypatch: pytest.MonkeyPatch) -> None:
     import celery_jobs
+
+    # Otherwise the two reports could belong to different days.
+    now = datetime.now(UTC)
+    monkeypatch.setattr(celery_jobs, "datetime", SimpleNamespace(now=lambda zone: now))
 
     celery_jobs.app.conf.task_always_eager = True
     assert celery_jobs.send_invoices.delay().get() == "sent"
+    with raftlock.Client() as other, other.lock("invoices"):
+        assert celery_jobs.send_invoices.delay().get() == "skipped"
+
     assert [celery_jobs.daily_report.delay().get() for _ in range(2)] == [True, False]
     assert celery_jobs.locks.get("daily").holders[0].done, "the lock name does not depend on the date"
 

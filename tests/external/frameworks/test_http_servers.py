@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import pytest
 from deployment import Deployment, Host
-from raftlock_harness import until
+from raftlock_harness import run, until
 
 SAVE, LOCK = "/documents/42/save", "document:42"
 ONE_AFTER_THE_OTHER = ["a starts save", "a ends save", "b starts save", "b ends save"]
@@ -89,6 +89,16 @@ def test_sigterm_lets_the_holder_finish_and_hand_over(deployment: Deployment, se
     assert (first.status(), second.status()) == (200, 200)
     assert deployment.events() == ONE_AFTER_THE_OTHER
     assert hosts[0].process.wait() == server.exit_code
+
+
+def test_no_handler_waits_indefinitely_for_a_stuck_lock(deployment: Deployment) -> None:
+    """Covers all servers at once, so that their waits overlap."""
+    run("raftlock", "lock", LOCK, "--ttl=10m", env=deployment.env)
+    hosts = {name: server.start(deployment, name) for name, server in SERVERS.items()}
+    requests = {name: deployment.post(host, SAVE) for name, host in hosts.items()}
+
+    assert {name: request.status() for name, request in requests.items()} == dict.fromkeys(SERVERS, 409)
+    assert deployment.events() == []
 
 
 def test_a_gunicorn_worker_that_overruns_releases_its_lock(deployment: Deployment) -> None:

@@ -4,7 +4,7 @@ from deployment import Deployment
 from raftlock_harness import run
 
 
-def test_a_job_that_overruns_is_interrupted_and_its_thread_runs_the_next_job(deployment: Deployment) -> None:
+def test_a_job_that_overruns_is_interrupted_and_an_immediate_retry_on_its_thread_succeeds(deployment: Deployment) -> None:
     host = deployment.start("a", "java", "overrun")
     host.wait_for_output("failed with java.lang.InterruptedException, interrupted: false")
 
@@ -21,6 +21,7 @@ def test_a_future_that_times_out_withdraws_its_request(deployment: Deployment) -
     # One request for each of the README's two recipes.
     deployment.wait_for_waiters("jobs", 2)
     deployment.wait_for_waiters("jobs", 0)
+    host.wait_for_output("Caused by: java.util.concurrent.TimeoutException", times=2)
 
     run("raftlock", "unlock", "jobs", "--id=test", env=deployment.env)
     assert not deployment.holders("jobs")

@@ -1,6 +1,7 @@
 import com.sun.net.httpserver.HttpExchange;
 import com.sun.net.httpserver.HttpServer;
 
+import raftlock.NotAcquiredException;
 import raftlock.RaftLock;
 import raftlock.RaftLockException;
 
@@ -57,6 +58,8 @@ public class Main {
         int status = 200;
         try {
             // README: try (var guard = client.lock("document:42")
+        } catch (NotAcquiredException busy) {
+            status = 409;
         } catch (InterruptedException | RaftLockException error) {
             error.printStackTrace();
             status = 500;
@@ -90,12 +93,11 @@ public class Main {
         // README: Runtime.getRuntime().addShutdownHook(
     }
 
-    /** Retries on one pool thread, because the lock delay can outlast the next attempt's wait. */
+    /** Retries once, immediately and on the same pool thread. */
     static void overrun() throws Exception {
         var executor = Executors.newSingleThreadExecutor();
-        boolean hasSucceeded = false;
-        while (!hasSucceeded) {
-            hasSucceeded = executor.submit(Main::tryJob).get();
+        if (!executor.submit(Main::tryJob).get()) {
+            executor.submit(Main::tryJob).get();
         }
         executor.shutdown();
         client.close();

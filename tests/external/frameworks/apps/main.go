@@ -4,6 +4,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log"
 	"net/http"
@@ -48,14 +49,16 @@ func serve(client *raftlock.Client) error {
 }
 
 func respond(w http.ResponseWriter, err error) {
-	if err != nil {
+	if errors.Is(err, raftlock.ErrNotAcquired) {
+		w.WriteHeader(http.StatusConflict)
+	} else if err != nil {
 		log.Print(err)
 		w.WriteHeader(http.StatusInternalServerError)
 	}
 }
 
 func saveDocument(ctx context.Context, client *raftlock.Client) error {
-	// README: lock, err := client.Lock(ctx, "document:42")
+	// README: lock, err := client.Lock(ctx, "document:42"
 }
 
 func webhook(ctx context.Context, client *raftlock.Client) error {

@@ -3,22 +3,19 @@
 import { appendFileSync, existsSync } from "node:fs";
 import { createServer } from "node:http";
 import { setTimeout as sleep } from "node:timers/promises";
-import { Client } from "raftlock";
+import { Client, NotAcquired, Unavailable } from "raftlock";
 
 const client = new Client();
 const [mode, port] = process.argv.slice(2);
 await { serve, timer, lead }[mode]();
 
-// As the README advises, `using` is inside the handler, and the caller's signal cancels the wait.
 function serve() {
-  const server = createServer(async (request, response) => {
+  const server = createServer(async (_, response) => {
     const caller = new AbortController();
     response.on("close", () => caller.abort());
 
     try {
-      await client.using("document:42", { signal: caller.signal }, (signal) =>
-        step("save", signal),
-      );
+      response.statusCode = await saveDocument({ signal: caller.signal });
     } catch (error) {
       console.error(error);
       response.statusCode = 500;
@@ -31,6 +28,12 @@ function serve() {
     server.close(() => client.close());
   });
   server.listen(Number(port), "127.0.0.1");
+}
+
+async function saveDocument(request) {
+  const work = (signal) => step("save", signal);
+  // README: let status = 200;
+  return status;
 }
 
 function timer() {
