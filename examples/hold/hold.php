@@ -54,7 +54,7 @@ final class Lock
     }
 }
 
-$first = new Lock('job', '--ttl', '10s');
+$first = new Lock('job', '--ttl', '10s', '--wait', '5s');
 echo "acquired the lock with fencing token $first->token\n";
 try {
     new Lock('job', '--wait', '0');
@@ -62,7 +62,7 @@ try {
     echo $error->getMessage(), "\n";
 }
 $first->release();
-$second = new Lock('job', '--ttl', '10s');
+$second = new Lock('job', '--ttl', '10s', '--wait', '5s');
 echo "reacquired the lock with fencing token $second->token\n";
 // Now run `raftlock revoke job`.
 echo $second->isOver(60) ? "lost the lock\n" : "still holding the lock\n";

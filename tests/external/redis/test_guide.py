@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from frameworks import django_app, laravel_app
 from guide import section, snippets
-from raftlock_harness import RAFTLOCK, Cluster, Service, run
+from raftlock_harness import PATIENT_ELECTIONS, RAFTLOCK, Cluster, Rig, Service, run
 
 
 def list_command(cluster: Cluster) -> list[str]:
@@ -45,7 +45,22 @@ def save():
     cache.clear()
     subprocess.run({list_command(cluster)})
 """
-    check_example("Django", [*django_app(tmp_path / "app", real_redis, gateway), save + example], cluster)
+    request = "assert save_document(None).status_code == 200"
+    check_example("Django", [*django_app(tmp_path / "app", real_redis, gateway), save + example + request], cluster)
+
+
+def test_django_responds_when_the_lock_is_stuck_and_in_an_outage(rig: Rig, real_redis: Service, tmp_path: Path) -> None:
+    cluster = rig.cluster(*PATIENT_ELECTIONS, size=1)
+    gateway = rig.gateway(cluster)
+    _, example = snippets("Django", "python", gateway)
+    request = [*django_app(tmp_path / "app", real_redis, gateway), f"{example}print(save_document(None).status_code)"]
+
+    run(RAFTLOCK, "lock", ":1:document:42", "--ttl=10m", "--id=test", "--endpoints", cluster.endpoints)
+    assert run(*request) == "503\n"
+
+    run(RAFTLOCK, "unlock", ":1:document:42", "--id=test", "--endpoints", cluster.endpoints)
+    with cluster.frozen():
+        assert run(*request) == "503\n"
 
 
 @pytest.mark.parametrize("client", ["phpredis", "predis"])
