@@ -74,6 +74,16 @@ fn a_task_in_its_own_process_group_is_waited_for() {
 }
 
 #[test]
+fn a_task_that_starts_another_and_exits_is_not_missed() {
+    let server = Server::start();
+    let script = "step() {
+            if [ $1 = 0 ]; then sleep 1.2; echo finished; else sleep 0.04; step $(($1 - 1)) & fi
+        }
+        step 20 &";
+    assert_eq!(finish(shell(&server, "run job", script)).exits(0).stdout, "finished\n");
+}
+
+#[test]
 fn a_revocation_terminates_the_tasks_and_sets_no_mark() {
     let (server, dir) = (Server::start(), tempfile::tempdir().unwrap());
     let mut revoked = start(job(&server, dir.path(), "once job --keep=1h"));
