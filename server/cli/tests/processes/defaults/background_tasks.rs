@@ -96,7 +96,9 @@ fn a_revocation_terminates_the_tasks_and_sets_no_mark() {
 fn a_signal_after_the_notice_terminates_the_tasks_and_the_job_fails_but_is_not_repeated() {
     let server = Server::start();
     // A service manager signals the tasks too, so they may exit first.
-    for signals_tasks in [false, true] {
+    for (signal, signals_tasks) in
+        [(libc::SIGTERM, false), (libc::SIGTERM, true), (libc::SIGHUP, false)]
+    {
         let mut job = Held::start(shell(&server, "once job --keep=1h", LEFTOVERS));
         job.run.line(|line| line.contains("until its background tasks exit").then_some(()));
         let leftovers = ["task", "daemon"].map(|name| job.process(name));
@@ -105,7 +107,7 @@ fn a_signal_after_the_notice_terminates_the_tasks_and_the_job_fails_but_is_not_r
         if signals_tasks {
             leftovers.into_iter().for_each(kill);
         }
-        job.run.signal(libc::SIGTERM);
+        job.run.signal(signal);
         job.run.signal(libc::SIGCONT);
 
         assert_eq!(job.run.wait().code(), Some(1));
