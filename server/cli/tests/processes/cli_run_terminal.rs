@@ -407,3 +407,19 @@ fn with_signal_command_only_a_services_workers_get_no_signal() {
         script.shows("code 0");
     }
 }
+
+#[test]
+fn ctrl_c_ends_the_wait_for_background_tasks_and_stops_the_calling_script() {
+    let server = Server::start();
+    // The first task ignores SIGINT, and the second has its own process group.
+    for (name, task) in [("a", "sleep 600"), ("b", "timeout 1h sleep 600")] {
+        let line = format!("raftlock once {name} --keep=1h -- sh -c '{task} &'; echo next");
+        let mut script = Script::in_shell("bash", &server, &line);
+        script.shows("until its background tasks exit");
+
+        script.types(CTRL_C);
+        script.is_interrupted();
+        script.shows("which was terminated");
+        assert_eq!(server.run(["get", name, "--json"]).json()["holders"][0]["done"], true);
+    }
+}

@@ -17,6 +17,9 @@ static IS_MISSED: AtomicBool = AtomicBool::new(false);
 /// exit code 130.
 static IS_FROM_OTHERS: AtomicBool = AtomicBool::new(false);
 
+/// Whether SIGINT has ended the wait for background tasks, after which the exit code is 1.
+static IS_WAIT_INTERRUPTED: AtomicBool = AtomicBool::new(false);
+
 /// Starts recording who sends SIGINT.
 pub fn watch() {
     if Terminal::shared().is_some() && is_handled() {
@@ -40,6 +43,10 @@ pub fn note_missed(command: i32) {
     }
 }
 
+pub fn note_interrupted_wait() {
+    IS_WAIT_INTERRUPTED.store(true, SeqCst);
+}
+
 /// Call this last, after the lock is released and all output is written. Does nothing without
 /// a terminal.
 pub fn pass_on(code: ExitCode) {
@@ -51,10 +58,8 @@ pub fn pass_on(code: ExitCode) {
         }
     }
 
-    if code == exit_code(128 + libc::SIGINT)
-        && (is_missed || IS_FROM_OTHERS.load(SeqCst))
-        && is_handled()
-    {
+    let is_interrupted = code == exit_code(128 + libc::SIGINT) || IS_WAIT_INTERRUPTED.load(SeqCst);
+    if is_interrupted && (is_missed || IS_FROM_OTHERS.load(SeqCst)) && is_handled() {
         signals::die_of(libc::SIGINT);
     }
 }
