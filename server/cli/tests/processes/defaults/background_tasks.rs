@@ -119,6 +119,15 @@ fn a_signal_after_the_notice_terminates_the_tasks_and_the_job_fails_but_is_not_r
 }
 
 #[test]
+fn the_lock_delay_applies_after_tasks_are_terminated() {
+    let (server, dir) = (Server::start(), tempfile::tempdir().unwrap());
+    let mut job = start(job(&server, dir.path(), "run job --lock-delay=60s"));
+    job.signal(libc::SIGTERM);
+    assert_eq!(job.wait().code(), Some(1));
+    server.run(["lock", "job"]).exits(75);
+}
+
+#[test]
 fn leave_background_spares_tasks_and_daemons_after_a_success() {
     let server = Server::start();
     for command in ["run job --leave-background", "once job --keep=1h --leave-background"] {
