@@ -6,7 +6,7 @@
 use std::fs;
 use std::process::{Command, Stdio};
 
-use crate::cli_support::{Running, Server, until, with_default_signals};
+use crate::cli_support::{Running, Server, sh, until, with_default_signals};
 
 /// A command in its own PID namespace. `start` returns `None` if the user may not create one.
 /// `.ci/run test` checks that its user may.
@@ -107,4 +107,13 @@ fn containers_with_one_host_name_cannot_release_each_others_locks() {
     assert_eq!(in_container("renew a"), Some(75));
     assert_eq!(in_container("unlock a"), Some(75));
     assert_eq!(in_container("unlock a --id=cli-client"), Some(0));
+}
+
+#[test]
+fn a_script_releases_its_lock_although_it_has_lost_sight_of_proc() {
+    let server = Server::start();
+    let mut script = sh("raftlock lock a && mount -t tmpfs none /proc && raftlock unlock a");
+    script.env("RAFTLOCK_ENDPOINTS", &server.address);
+    let Some(mut container) = Container::start(&script) else { return };
+    assert_eq!(container.unshare.wait().code(), Some(0));
 }

@@ -23,26 +23,35 @@ pub const KEY: &str = "raftlock-caller";
 /// lock is not held. Without a fencing token, the call could act on a grant made since our read.
 const NO_GRANT: u64 = u64::MAX;
 
-/// This process's caller, as `HOST:SESSION_ID:CONTAINER`.
+/// This process's caller, as `HOST:SESSION_ID:CONTAINER`. The last part is missing if it is unknown.
 pub fn current() -> String {
-    format!("{}:{}:{:08x}", host::host_name(), session_id(), container_hash())
+    let session = format!("{}:{}", host::host_name(), session_id());
+    match container_hash() {
+        Some(container) => format!("{session}:{container:08x}"),
+        None => session,
+    }
+}
+
+/// Compares the parts that both callers have, because one script can lose sight of `/proc` between
+/// two commands, as under `chroot`.
+fn is_same(one: &str, other: &str) -> bool {
+    one.split(':').zip(other.split(':')).all(|(ours, theirs)| ours == theirs)
 }
 
 /// Tells apart the containers and machines that share a host name, where session IDs repeat too.
-/// Whatever cannot be read counts as empty, so this is a constant on systems other than Linux.
-fn container_hash() -> u32 {
-    let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+/// Needs Linux's `/proc`.
+fn container_hash() -> Option<u32> {
+    let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
 
     // The start time is the 20th field after the name, which may contain spaces.
-    let init = fs::read_to_string("/proc/1/stat").unwrap_or_default();
-    let started = init.rsplit_once(") ").and_then(|(_, fields)| fields.split(' ').nth(19));
+    let init = fs::read_to_string("/proc/1/stat").ok()?;
+    let started = init.rsplit_once(") ")?.1.split(' ').nth(19)?;
 
     // Containers that start in the same clock tick differ in their namespace. That alone would not
     // be enough, because the kernel reuses its number.
-    let namespace = fs::read_link("/proc/self/ns/pid").unwrap_or_default();
+    let namespace = fs::read_link("/proc/self/ns/pid").ok()?;
 
-    let identity = format!("{boot_id} {} {}", started.unwrap_or_default(), namespace.display());
-    crc32c::crc32c(identity.as_bytes())
+    Some(crc32c::crc32c(format!("{boot_id} {started} {}", namespace.display()).as_bytes()))
 }
 
 #[cfg(unix)]
@@ -81,12 +90,12 @@ impl Grant {
         grants.retain(|grant| token.is_none_or(|token| token == grant.fencing_token));
 
         let me = current();
-        let acquired_by = |caller: Option<&String>| {
-            Vec::from_iter(grants.iter().filter(|grant| grant.metadata.get(KEY) == caller))
+        let is_mine = |grant: &&LockHolder| {
+            grant.metadata.get(KEY).is_some_and(|caller| is_same(caller, &me))
         };
-        let mut own = acquired_by(Some(&me));
+        let mut own = Vec::from_iter(grants.iter().filter(is_mine));
         if own.is_empty() {
-            own = acquired_by(None);
+            own.extend(grants.iter().filter(|grant| !grant.metadata.contains_key(KEY)));
         }
 
         match own[..] {
