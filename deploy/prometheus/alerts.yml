@@ -120,21 +120,21 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Waits for locks of {{ $labels.job }} keep timing out. Find the lock with `raftlock list --waiting`, or by the HELD column of `raftlock list`"
+          summary: "Lock waits in cluster {{ $labels.job }} keep timing out. Find the lock with `raftlock list --waiting`, or by the HELD column of `raftlock list`"
 
       - alert: RaftLockJobOverrunning
         expr: max by (job) (raftlock_jobs_overrunning) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "A periodic job of {{ $labels.job }} has been running for longer than its period. Find its lock by the HELD column of `raftlock list`"
+          summary: "A periodic job in cluster {{ $labels.job }} has been running for longer than its period. For its lock name and fencing token, search any server's log for `a periodic job has been running for longer than its period`"
 
       - alert: RaftLockJobFailed
         # Only a warning, because another host or a later run may make up for the failure.
         expr: sum by (job) (increase(raftlock_job_failures_total[15m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "A periodic job of {{ $labels.job }} failed or was terminated. For its lock name, search the servers' logs for `a periodic job ended without being marked done`"
+          summary: "A periodic job in cluster {{ $labels.job }} failed or was terminated. For its lock name, search the servers' logs for `a periodic job ended without being marked done`"
 
       - alert: RaftLockNoNewLocks
         expr: sum by (job, reason) (increase(raftlock_refused_total{reason=~"disk|table"}[2m])) > 0

@@ -32,7 +32,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: a, severity: warning}
             exp_annotations:
-              summary: "Waits for locks of a keep timing out. Find the lock with `raftlock list --waiting`, or by the HELD column of `raftlock list`"
+              summary: "Lock waits in cluster a keep timing out. Find the lock with `raftlock list --waiting`, or by the HELD column of `raftlock list`"
 
   - name: a job hangs until it is revoked, and a job in another cluster overruns briefly
     interval: 30s
@@ -47,7 +47,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: a, severity: warning}
             exp_annotations:
-              summary: "A periodic job of a has been running for longer than its period. Find its lock by the HELD column of `raftlock list`"
+              summary: "A periodic job in cluster a has been running for longer than its period. For its lock name and fencing token, search any server's log for `a periodic job has been running for longer than its period`"
       - {eval_time: 5m, alertname: RaftLockJobOverrunning}
 
   - name: one run of a job fails, and a server of another cluster restarts long after a failure
@@ -63,7 +63,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: a, severity: warning}
             exp_annotations:
-              summary: "A periodic job of a failed or was terminated. For its lock name, search the servers' logs for `a periodic job ended without being marked done`"
+              summary: "A periodic job in cluster a failed or was terminated. For its lock name, search the servers' logs for `a periodic job ended without being marked done`"
       - {eval_time: 21m, alertname: RaftLockJobFailed}
 
   - name: a cluster that has lost its leader for good

@@ -25,7 +25,7 @@ fn read_all(view: MidBatchView<'_>, commands: &[Command]) {
         view.memory_bytes(),
         view.no_room(),
         view.done_marks_percent(),
-        view.overrunning_jobs(),
+        view.overrunning_jobs().last(),
     ));
     black_box((view.teams().count(), view.team(""), view.all_but(["a"].into_iter())));
     black_box(view.all_but_named(&Default::default()));

@@ -34,7 +34,7 @@ pub struct Observed {
     /// Failed attempts to open or write `history.db`.
     pub history_failures: u64,
     /// Periodic jobs that have held their lock for longer than their period.
-    pub overrunning_jobs: u64,
+    pub overrunning_jobs: usize,
     /// The number of open session streams.
     pub streams: usize,
     /// For each port: its name, the number of open connections, and the number of rejected

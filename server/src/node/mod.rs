@@ -20,6 +20,7 @@ mod in_process;
 mod leave;
 mod lifecycle;
 mod metrics;
+mod overruns;
 mod own_runtime;
 mod placement;
 mod ports;

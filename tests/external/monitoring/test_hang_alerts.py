@@ -145,11 +145,13 @@ def test_a_hung_holder_whose_callers_time_out(lab: Lab) -> None:
 def test_a_hung_job_is_named_freed_and_explained_in_three_commands(lab: Lab) -> None:
     lab.wait_for_alert("hung-job", "RaftLockJobOverrunning")
 
-    [command] = lab.advice("RaftLockJobOverrunning")
-    header, row = lab.run("hung-job", command).splitlines()
-    assert (header.split()[-1], row.split()[0]) == ("HELD", "sync")
+    [message] = lab.advice("RaftLockJobOverrunning")
+    server = lab.clusters["hung-job"][0].process
+    # The alert fires sooner here than in real time.
+    name, token = server.wait_until("the job is logged", lambda: re.search(f'{message} name="(.*)" token=(\\d+)', server.output())).groups()
+    assert name == "sync"
 
-    lab.run("hung-job", "raftlock revoke sync")
+    lab.run("hung-job", f"raftlock revoke {name} --token {token}")
     until("the history shows the hung run", lambda: "revoked" in lab.run("hung-job", "raftlock history sync"))
     lab.wait_for('absent(ALERTS{job="hung-job", alertname="RaftLockJobOverrunning"})')
 

@@ -54,6 +54,8 @@ async fn only_a_run_that_outlasts_its_period_overruns_and_only_one_without_a_mar
     let overrunning = async || metric(&http, "raftlock_jobs_overrunning").await;
     eventually("one job overruns", async || (overrunning().await == 1).then_some(())).await;
 
+    cluster.until_logged(&format!("its period name=\"hung\" token={}", hung.token())).await;
+
     slow.finish(long).await.unwrap();
     assert_eq!(overrunning().await, 1);
     assert_eq!(metric(&http, "raftlock_job_failures_total").await, 0);

@@ -50,7 +50,7 @@ impl<'a> MidBatchView<'a> {
         no_room() -> Option<Rejection>;
         no_room_for_mark(name: &Name) -> Option<Rejection>;
         done_marks_percent() -> u64;
-        overrunning_jobs() -> u64;
+        overrunning_jobs() -> impl Iterator<Item = (&'a Name, Token)>;
 
         // Usage by principal.
         teams() -> impl Iterator<Item = (&'a str, TeamCounts)>;

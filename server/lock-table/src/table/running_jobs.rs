@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::LockTable;
 use crate::session::{Request, SessionKind};
-use crate::types::{ClusterTime, Name, Sequence};
+use crate::types::{ClusterTime, Name, Sequence, Token};
 
 /// The running periodic jobs, by when they will have held their lock for a whole period. Derived
 /// from the requests.
@@ -20,10 +20,14 @@ pub struct FailedRuns {
 }
 
 impl LockTable {
-    /// The number of periodic jobs that have held their lock for longer than their period. Visits
-    /// only those jobs, and can be called in the middle of a batch.
-    pub fn overrunning_jobs(&self) -> u64 {
-        self.running_jobs.range(..(self.header.now, Sequence::new(0))).count() as u64
+    /// The lock and fencing token of each periodic job that has held its lock for longer than its
+    /// period. Visits only those jobs, and can be called in the middle of a batch.
+    pub fn overrunning_jobs(&self) -> impl Iterator<Item = (&Name, Token)> {
+        let overrunning = self.running_jobs.range(..(self.header.now, Sequence::new(0)));
+        overrunning.map(|(_, sequence)| {
+            let request = self.request(*sequence);
+            (&request.names.as_slice()[0], request.token().expect("the index has only holders"))
+        })
     }
 
     /// The runs that have failed since the last call.
