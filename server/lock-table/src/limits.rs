@@ -29,7 +29,7 @@ pub struct Limits {
     /// Maximum length of an owner name (`client_id` in unary calls), in bytes. Range: 1 to 256.
     pub owner_bytes_max: u64,
     /// Maximum length of a request ID, in bytes. Range: 1 to 256. Below 16, a `Lock` without a
-    /// request ID is rejected, unless it is shared.
+    /// request ID is rejected.
     pub request_id_bytes_max: u64,
     /// Maximum size of a lock request's metadata, in bytes, counting keys and values. Range:
     /// 0 to 4096.
