@@ -16,7 +16,7 @@ Examples:
 ///
 /// Prints the auth token to stdout, and the matching entry for the servers' ACL file to stderr. The
 /// entry contains only a hash of the auth token. If stdout is an empty file that every user
-/// can read, restricts it to its owner.
+/// can read, its mode is set to 0600.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
