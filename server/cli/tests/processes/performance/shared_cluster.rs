@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use raftlock::{Client, LockGuard};
 use raftlock_harness::cluster::eventually;
+use raftlock_harness::http::metric;
 use raftlock_testing::wait::at_most;
 
 use super::cluster::hold_many;
@@ -59,6 +60,33 @@ async fn stuck_locks_are_found_among_a_million_within_100_ms() {
     }
     load.end().await;
     waiters.iter().for_each(tokio::task::JoinHandle::abort);
+    // Skip a million releases, which this test does not measure.
+    std::mem::forget(held);
+}
+
+/// In particular, `raftlock_jobs_overrunning` must not scan the lock table.
+#[ignore = "performance suite"]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_million_locks_do_not_slow_down_the_metrics() {
+    let processes = Processes::start(1, &[]).await;
+    let http = processes.http(0);
+    let median_scrape = async || {
+        let mut times = Vec::new();
+        for _ in 0..201 {
+            let began = Instant::now();
+            assert_eq!(metric(&http, "raftlock_jobs_overrunning").await, 0);
+            times.push(began.elapsed());
+        }
+        times.sort();
+        times[100]
+    };
+
+    let empty = median_scrape().await;
+    let (held, _holders) = hold_many(&processes, 1_000_000).await;
+    let full = median_scrape().await;
+    println!("a scrape takes {empty:?} without locks, and {full:?} with a million");
+    at_most("a scrape", full, empty + Duration::from_millis(1));
+
     // Skip a million releases, which this test does not measure.
     std::mem::forget(held);
 }
