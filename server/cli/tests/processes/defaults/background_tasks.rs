@@ -76,10 +76,12 @@ fn a_task_in_its_own_process_group_is_waited_for() {
 #[test]
 fn a_task_that_starts_another_and_exits_is_not_missed() {
     let server = Server::start();
-    let script = "step() {
-            if [ $1 = 0 ]; then sleep 1.2; echo finished; else sleep 0.04; step $(($1 - 1)) & fi
+    // The daemon keeps the watchdog alive after the last task has exited.
+    let script = "setsid sleep 600 &
+        step() {
+            if [ $1 = 0 ]; then sleep 1.2; echo finished; else step $(($1 - 1)) & fi
         }
-        step 20 &";
+        step 500 &";
     assert_eq!(finish(shell(&server, "run job", script)).exits(0).stdout, "finished\n");
 }
 
