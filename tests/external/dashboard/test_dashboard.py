@@ -115,7 +115,9 @@ def test_a_free_lock_opens_by_its_name(reader: Reader) -> None:
         reader.page.goto(cluster.page("dashboard")[1])
         reader.until(lambda: reader.names() == ["backup-2"], "the page has loaded")
 
-        reader.types("/", *"report", "Enter")
+        reader.types("/", *"report")
+        reader.until(lambda: not reader.names(), "no row matches")
+        reader.types("Enter", "Enter")
         reader.sees("ran-report", ".past")
 
         # Enter would select the row of the longer name.

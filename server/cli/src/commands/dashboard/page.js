@@ -93,6 +93,7 @@ const state = {
   open: null, revoked: null, lock: null, history: null, ended: [], form: null,
 };
 const TABS = ["waited", "all", "lost"];
+const typed = () => $("prefix").value;
 const rowLinks = () => [...document.querySelectorAll("table:not([hidden]) td a")];
 
 /** Makes `old` like `now`, and keeps each element that can stay: focus, hover, selected text and moving bars live on. */
@@ -304,7 +305,7 @@ function drawRow(lock) {
 
 /** What the list does not show. */
 function hints(/** @type {boolean} */ isEmpty) {
-  const { view, tab, lost } = state, prefix = $("prefix").value;
+  const { view, tab, lost } = state, prefix = typed();
   const which = prefix ? ` with the prefix “${prefix}”. The filter matches lock names only, not holders or waiters.` : ".";
   if (view.message) return [view.message];
   if (tab === "lost") {
@@ -343,9 +344,6 @@ function drawList() {
     hold => row(hold, hold.owner, brief(hold.held_ms), el("time", {}, clock(hold.to_ms)), hold.ending));
   $("locks").hidden = !locks.length;
   $("lost").hidden = !holds.length;
-  const typed = $("prefix").value;
-  Object.assign($("typed"), { href: to(typed), hidden: !typed });
-  say($("typed"), `Open the lock “${typed}”`);
   say($("hint"), hints(!locks.length && !holds.length).filter(Boolean).join(" "));
   $("more").hidden = tab !== "all" || !state.next || state.listed.length >= LISTED_MAX;
   morph($("show-lost").lastChild, el(lost?.count ? "b.loss" : "b", {}, lost?.holds && count(lost.count) + (lost.more ? "+" : "")));
@@ -551,16 +549,16 @@ function close() { history.pushState(null, "", location.pathname); route(); }
 // -------------------------------------------------------------------------------------- looking again
 
 async function list(more) {
-  const prefix = $("prefix").value, before = state.listed.length;
+  const prefix = typed(), before = state.listed.length;
   const page = await call("list", { prefix, page_token: more ? state.next : "" });
-  if (prefix !== $("prefix").value || before !== state.listed.length) return;
+  if (prefix !== typed() || before !== state.listed.length) return;
   state.listed = more ? [...state.listed, ...page.locks] : page.locks;
   state.next = page.next_page_token;
 }
 
 async function lookForLost() {
-  const prefix = $("prefix").value, lost = await call("lost", { prefix }).catch(error => error);
-  if (prefix !== $("prefix").value) return;
+  const prefix = typed(), lost = await call("lost", { prefix }).catch(error => error);
+  if (prefix !== typed()) return;
   state.lost = { ...lost, at: performance.now() };
   draw();
 }
@@ -569,9 +567,9 @@ async function lookForLost() {
 async function lookForDeadlocks() {
   // The servers note each refusal in their audit log.
   if (state.view.error) return;
-  const prefix = $("prefix").value, began = performance.now();
+  const prefix = typed(), began = performance.now();
   const found = await call("deadlocks", { prefix }).catch(({ message }) => ({ cycles: [], message }));
-  if (prefix !== $("prefix").value) return;
+  if (prefix !== typed()) return;
   state.deadlocks = found;
   draw();
   await new Promise(next => setTimeout(next, 3 * (performance.now() - began)));
@@ -596,10 +594,10 @@ async function show(/** @type {string} */ tab) {
 
 async function refresh() {
   try {
-    const prefix = $("prefix").value, view = await call("overview", { prefix });
+    const prefix = typed(), view = await call("overview", { prefix });
     connect(view);
     view.grantsPerSecond = grantsPerSecond(view);
-    if (prefix !== $("prefix").value) return;
+    if (prefix !== typed()) return;
     // Without a leader nobody can say how the locks are. What was there before stays, and says its age.
     const { locks, links, more } = state.view ?? view, isFirst = !state.view;
     if (view.error === "unavailable") Object.assign(view, { locks, links, more, message: undefined });
@@ -628,6 +626,8 @@ async function every(ms, what) {
 addEventListener("hashchange", route);
 let typing;
 $("prefix").oninput = () => {
+  Object.assign($("typed"), { href: to(typed()), hidden: !typed() });
+  say($("typed"), `Open the lock “${typed()}”`);
   clearTimeout(typing);
   typing = setTimeout(() => {
     Object.assign(state, { next: "", listed: [], lost: null, deadlocks: { cycles: [] } });
@@ -643,13 +643,7 @@ addEventListener("keydown", event => {
     if (state.form) { state.form = null; drawLock(); } else if (state.open != null) close(); else { $("prefix").blur(); }
     return;
   }
-  if (event.target === $("prefix") && ["Enter", "ArrowDown"].includes(event.key)) {
-    event.preventDefault();
-    // The rows may still be those of an earlier filter.
-    const typed = $("prefix").value;
-    const first = rowLinks().find(link => link.hash.startsWith(to(typed)));
-    if (first) first.focus(); else if (typed && event.key === "Enter") open(typed);
-  }
+  if (event.target === $("prefix") && ["Enter", "ArrowDown"].includes(event.key)) { event.preventDefault(); (rowLinks()[0] ?? $("typed")).focus(); }
   if (event.target.matches("input")) return;
   const links = rowLinks(), step = { j: 1, ArrowDown: 1, k: -1, ArrowUp: -1 }[event.key];
   if (event.key === "/") { if (state.open != null && innerWidth <= 900) close(); $("prefix").focus(); }
