@@ -40,6 +40,7 @@ use tokio::time::Instant;
 use crate::config::Config;
 use crate::net::Net;
 use crate::peers::versions::PeerTooOld;
+use crate::raft::handle::transfer::TransferOutcome;
 use crate::raft::{Leadership, RaftHandle, ServingTerm};
 use crate::responses::streams::{CallResult, Origin, Streams};
 use crate::system::backlog::RequestBacklog;
@@ -245,14 +246,19 @@ impl Proposer {
         Pause { shared: &self.0, term: state.term }
     }
 
-    /// Waits for the batches in flight, and then transfers leadership to the voter `to`, or to any
-    /// other voter if `to` is `None`. `limit` applies to each wait separately, and grows on a slow
-    /// disk. If the transfer fails, this server resumes proposing.
+    /// Waits for the batches in flight, and then transfers leadership to the best other voter (of
+    /// `among`, if given). `limit` applies to each wait separately, and grows on a slow disk. If the
+    /// transfer fails, this server resumes proposing.
     ///
     /// Cancel safe: if the future is dropped, this server resumes proposing, provided that it is
     /// still the leader.
-    pub async fn hand_over(&self, raft: &RaftHandle, to: Option<u64>, limit: Duration) {
-        self.while_paused(raft, limit, |limit| raft.hand_over(to, limit)).await;
+    pub async fn hand_over(
+        &self,
+        raft: &RaftHandle,
+        among: Option<&[u64]>,
+        limit: Duration,
+    ) -> TransferOutcome {
+        self.while_paused(raft, limit, |limit| raft.hand_over(among, limit)).await
     }
 
     /// Like [`Self::hand_over`] to any voter, for a shutdown. Gives up early if the other voters
@@ -260,7 +266,7 @@ impl Proposer {
     pub async fn hand_over_before_stop(&self, raft: &RaftHandle, limit: Duration) {
         tokio::select! {
             biased;
-            () = self.while_paused(raft, limit, |limit| raft.hand_over_before_stop(limit)) => {}
+            _ = self.while_paused(raft, limit, |limit| raft.hand_over_before_stop(limit)) => {}
             () = raft.quorum_disconnected() => {
                 tracing::warn!(
                     "cannot transfer leadership: too few voters are connected for a quorum"
@@ -271,18 +277,18 @@ impl Proposer {
 
     /// Stops proposing, waits for the batches in flight, and runs `transfer` with `limit` adjusted
     /// to the disk.
-    async fn while_paused<F: Future<Output = ()>>(
+    async fn while_paused<F: Future<Output = TransferOutcome>>(
         &self,
         raft: &RaftHandle,
         limit: Duration,
         transfer: impl FnOnce(Duration) -> F,
-    ) {
+    ) -> TransferOutcome {
         // Each of the two batches in flight needs an fsync, and may queue behind another write.
         let limit = limit + 3 * raft.ranks().disk().fsync;
         let pause = self.pause();
         // Without a quorum this times out, but then the serving term ends anyway.
         let _ = tokio::time::timeout(limit, pause.settled()).await;
-        transfer(limit).await;
+        transfer(limit).await
     }
 
     /// Waits until this server is the leader and accepts commands. Cancel safe.

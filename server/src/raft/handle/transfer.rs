@@ -1,4 +1,5 @@
-//! Leadership transfer (Raft thesis 3.10): which voter takes over, and when it is ready.
+//! Leadership transfer (Raft thesis 3.10): waits until the successor is ready, and hands over.
+//! `leadership/successor.rs` decides which voter is the best successor.
 //!
 //! Once a transfer is triggered, the leader proposes nothing more in its term. If the target does
 //! not take over, the cluster is unavailable until the next election, in which the old leader may
@@ -14,7 +15,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::RaftHandle;
 use crate::peers::links::Lane;
-use crate::raft::leadership::rank::LeaderRank;
+use crate::raft::Leadership;
+use crate::raft::leadership::successor::{Candidate, best_first};
 use crate::raft::replication::addresses::newest;
 
 /// How long a stopping leader waits for a voter whose connection is closed. The voter may be gone,
@@ -24,19 +26,21 @@ const RECONNECT_LIMIT: Duration = Duration::from_secs(1);
 /// How often a stopping leader checks its connections.
 const CHECK_CONNECTIONS_EVERY: Duration = Duration::from_millis(50);
 
-/// A voter that could take over as the leader.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TransferTarget {
-    pub id: u64,
-    pub rank: LeaderRank,
-    /// The time since the voter last responded.
-    pub silence: Duration,
-    /// The last log index that the voter is known to have.
-    pub matched: Option<u64>,
-    /// Whether the control connection to the voter is open. openraft sends the transfer request
-    /// only once, on that connection. Appends use a different connection, so a restarted voter can
-    /// catch up while its control connection is still down.
-    pub is_connected: bool,
+/// The result of a leadership transfer, as far as this server knows.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TransferOutcome {
+    /// No voter was ready to take over, so this server's term continues.
+    NotStarted,
+    /// A voter was asked to take over, but this server knows of no other leader.
+    Unconfirmed,
+    /// The server with this name leads now.
+    Done(String),
+}
+
+impl TransferOutcome {
+    pub fn is_done(&self) -> bool {
+        matches!(self, TransferOutcome::Done(_))
+    }
 }
 
 /// Whether leadership can be transferred now.
@@ -44,7 +48,7 @@ pub struct TransferTarget {
 enum TransferReadiness {
     /// This voter has the whole log.
     Ready(u64),
-    /// This voter has the whole log, but one with a better rank may be about to catch up.
+    /// This voter has the whole log, but a better successor may be about to catch up.
     SecondBest(u64),
     /// At least one voter is alive, but none is connected and has the whole log yet.
     Behind,
@@ -53,18 +57,18 @@ enum TransferReadiness {
 }
 
 impl RaftHandle {
-    /// Transfers leadership to another live voter (`to`, if given). Waits up to `limit` for that
-    /// voter to have the whole log, and then up to `limit` for the new leader. The caller must have
-    /// stopped proposing. Does nothing if this server is not the leader or is the only voter.
-    pub async fn hand_over(&self, to: Option<u64>, limit: Duration) {
-        let search =
-            self.target(|| self.eligible_voters(to), to.is_some(), Instant::now() + limit / 2);
-        self.transfer(search, limit).await;
+    /// Transfers leadership to the best live voter (of `among`, if given). Waits up to `limit` for
+    /// that voter to have the whole log, and then up to `limit` for the new leader. The caller must
+    /// have stopped proposing. Does nothing if this server is not the leader or is the only voter.
+    pub async fn hand_over(&self, among: Option<&[u64]>, limit: Duration) -> TransferOutcome {
+        let best_until = Instant::now() + limit / 2;
+        let search = self.target(|| self.eligible_voters(among), among.is_some(), best_until);
+        self.transfer(search, limit).await
     }
 
     /// Like [`Self::hand_over`] to any voter, but waits at most [`RECONNECT_LIMIT`] for voters
     /// whose connection is closed. When several servers stop in turn, those voters do not return.
-    pub async fn hand_over_before_stop(&self, limit: Duration) {
+    pub async fn hand_over_before_stop(&self, limit: Duration) -> TransferOutcome {
         let best_until = Instant::now() + limit / 2;
         let reconnect_until = best_until.min(Instant::now() + RECONNECT_LIMIT);
         let connected_voters = || {
@@ -80,7 +84,7 @@ impl RaftHandle {
                 Err(_) => self.target(connected_voters, false, best_until).await,
             }
         };
-        self.transfer(search, limit).await;
+        self.transfer(search, limit).await
     }
 
     /// Resolves once this server has been disconnected from a quorum for [`RECONNECT_LIMIT`].
@@ -98,35 +102,55 @@ impl RaftHandle {
     }
 
     /// Transfers leadership to the voter that `search` returns.
-    async fn transfer(&self, search: impl Future<Output = Option<u64>>, limit: Duration) {
-        let me = self.me();
+    async fn transfer(
+        &self,
+        search: impl Future<Output = Option<u64>>,
+        limit: Duration,
+    ) -> TransferOutcome {
         let mut leadership = self.leadership();
-        let is_alone = self.membership().voters.iter().all(|voter| *voter == me);
-        if is_alone || leadership.borrow().serving.is_none() {
-            return;
+        let other_leader = |now: &Leadership| {
+            let (_, leader) = now.leader.as_ref().filter(|(id, _)| *id != self.me())?;
+            Some(leader.name.clone())
+        };
+
+        let has_started = self.start_transfer(search, limit).await;
+        if has_started {
+            // The election's four fsyncs may each queue behind another write, and `limit` allows
+            // for only three.
+            let limit = limit + 5 * self.ranks.disk().fsync;
+            let _ = timeout(limit, leadership.wait_for(|now| other_leader(now).is_some())).await;
+        }
+
+        match other_leader(&leadership.borrow()) {
+            Some(name) => TransferOutcome::Done(name),
+            None if has_started => TransferOutcome::Unconfirmed,
+            None => TransferOutcome::NotStarted,
+        }
+    }
+
+    /// Asks the voter that `search` returns to take over. Returns whether it was asked.
+    async fn start_transfer(
+        &self,
+        search: impl Future<Output = Option<u64>>,
+        limit: Duration,
+    ) -> bool {
+        let is_alone = self.membership().voters.iter().all(|voter| *voter == self.me());
+        if is_alone || self.leadership.borrow().serving.is_none() {
+            return false;
         }
 
         let Ok(Some(target)) = timeout(limit, search).await else {
             tracing::warn!(
                 "cannot transfer leadership: every other voter is unreachable, lagging, stalled or low on disk space"
             );
-            return;
+            return false;
         };
-        if self.raft.trigger().transfer_leader(target).await.is_err() {
-            return;
-        }
-
-        let moved =
-            leadership.wait_for(|now| now.leader.as_ref().is_some_and(|(leader, _)| *leader != me));
-        // The election's four fsyncs may each queue behind another write, and `limit` allows for
-        // only three.
-        let limit = limit + 5 * self.ranks.disk().fsync;
-        let _ = timeout(limit, moved).await;
+        self.raft.trigger().transfer_leader(target).await.is_ok()
     }
 
     /// Waits until a live voter among `eligible` has the whole log. Until `best_until`, keeps
-    /// waiting if a voter with a better [`LeaderRank`] may still catch up. Returns `None` if no
-    /// voter is eligible or, unless one was named, none is alive.
+    /// waiting if a better successor may still catch up. Returns `None` if no voter is eligible or,
+    /// unless the caller has named them, none is alive.
     async fn target(
         &self,
         eligible: impl Fn() -> BTreeSet<u64>,
@@ -136,11 +160,10 @@ impl RaftHandle {
         let mut metrics = self.raft.metrics();
         loop {
             let last_log = metrics.borrow_watched().last_log_index.unwrap_or(0);
-            let candidates = self.without_stopping(eligible());
-            let mut targets = self.transfer_targets();
-            targets.retain(|target| candidates.contains(&target.id));
+            let voters = self.without_stopping(eligible());
+            let candidates = self.candidates(&voters);
 
-            match transfer_readiness(&targets, candidates.len(), last_log) {
+            match transfer_readiness(&candidates, voters.len(), last_log) {
                 TransferReadiness::Ready(target) => return Some(target),
                 TransferReadiness::SecondBest(target) => {
                     match timeout_at(best_until, metrics.changed()).await {
@@ -151,7 +174,7 @@ impl RaftHandle {
                 TransferReadiness::Behind => metrics.changed().await.ok()?,
                 // The named voter may have just restarted, and this leader may not have redialed
                 // it yet.
-                TransferReadiness::Nobody if is_named && !candidates.is_empty() => {
+                TransferReadiness::Nobody if is_named && !voters.is_empty() => {
                     metrics.changed().await.ok()?
                 }
                 TransferReadiness::Nobody => return None,
@@ -159,11 +182,12 @@ impl RaftHandle {
         }
     }
 
-    /// The other voters that may take over (only `to`, if given), whether or not they are alive.
-    fn eligible_voters(&self, to: Option<u64>) -> BTreeSet<u64> {
+    /// The other voters (of `among`, if given) that may take over, whether or not they are alive.
+    fn eligible_voters(&self, among: Option<&[u64]>) -> BTreeSet<u64> {
         let mut voters = self.membership().voters;
         voters.retain(|id| {
-            *id != self.me() && to.is_none_or(|to| to == *id) && !self.ranks.is_unfit(*id)
+            let is_named = among.is_none_or(|among| among.contains(id));
+            *id != self.me() && is_named && !self.ranks.is_unfit(*id)
         });
         voters
     }
@@ -192,58 +216,44 @@ impl RaftHandle {
         self.links.is_connected(Lane::Replication, address)
     }
 
-    /// The other voters that respond to this leader. Empty on a follower.
-    pub fn transfer_targets(&self) -> Vec<TransferTarget> {
+    /// Those of `members` that respond to this leader, from the best successor to the worst. Empty
+    /// on a follower.
+    pub fn candidates(&self, members: &BTreeSet<u64>) -> Vec<Candidate> {
         let now = self.raft.metrics().borrow_watched().clone();
-        let voters = now.membership_config.membership().voter_ids().filter(|id| *id != self.me());
-        let targets = voters.filter_map(|id| {
+        let others = members.iter().copied().filter(|id| *id != self.me());
+        let candidates = others.filter_map(|id| {
             let silence = now.heartbeat.as_ref()?.get(&id)?.as_ref()?.elapsed();
             let matched =
                 now.replication.as_ref()?.get(&id).and_then(Option::as_ref).map(|at| at.index);
             let is_connected = self.is_connected_to(id);
-            Some(TransferTarget {
-                id,
-                rank: self.ranks.of_peer(id),
-                silence,
-                matched,
-                is_connected,
-            })
+            Some(Candidate { id, report: self.ranks.peer(id), silence, matched, is_connected })
         });
 
         // The limit must be generous. `silence` counts from when the last acknowledged heartbeat
         // was sent, so even for a healthy voter it grows to two round trips before the next
         // acknowledgement arrives.
-        targets.filter(|target| target.silence <= self.election_max).collect()
+        best_first(candidates.filter(|candidate| candidate.silence <= self.election_max).collect())
     }
 }
 
-/// Selects the successor. `candidates` is the number of eligible voters, and `targets` are those
-/// known to be alive.
+/// Finds the best successor that is ready. `eligible` is the number of eligible voters, and
+/// `candidates` are those known to be alive, best first.
 fn transfer_readiness(
-    targets: &[TransferTarget],
-    candidates: usize,
+    candidates: &[Candidate],
+    eligible: usize,
     last_log: u64,
 ) -> TransferReadiness {
-    let ready =
-        targets.iter().filter(|target| target.is_connected && target.matched == Some(last_log));
-    let Some(ready) = ready.min_by_key(|target| (target.rank, target.silence)) else {
-        return if targets.is_empty() {
-            TransferReadiness::Nobody
-        } else {
-            TransferReadiness::Behind
-        };
-    };
+    let Some(best) = candidates.first() else { return TransferReadiness::Nobody };
+    let is_ready =
+        |candidate: &&Candidate| candidate.is_connected && candidate.matched == Some(last_log);
+    let Some(ready) = candidates.iter().find(is_ready) else { return TransferReadiness::Behind };
 
-    let has_last_resort = targets
-        .iter()
-        .any(|target| matches!(target.rank, LeaderRank::LastResort | LeaderRank::Corrupt));
-    // A voter with a better rank may be missing from `targets`: right after an election, it may not
-    // have responded yet.
-    let may_be_unheard = targets.len() < candidates && ready.rank > LeaderRank::Normal;
-    let is_outranked = targets.iter().any(|target| target.rank < ready.rank);
-    match has_last_resort && (may_be_unheard || is_outranked) {
-        true => TransferReadiness::SecondBest(ready.id),
-        false => TransferReadiness::Ready(ready.id),
+    // Right after an election, a better voter may not have responded yet.
+    let may_be_unheard = candidates.len() < eligible && !ready.is_healthy();
+    if may_be_unheard || best.drawbacks() < ready.drawbacks() {
+        TransferReadiness::SecondBest(ready.id)
+    } else {
+        TransferReadiness::Ready(ready.id)
     }
 }
 
@@ -251,57 +261,50 @@ fn transfer_readiness(
 mod tests {
     use super::TransferReadiness::{Behind, Nobody, Ready, SecondBest};
     use super::*;
+    use crate::raft::leadership::rank::{LeaderRank, RankReport};
+    use crate::raft::leadership::successor::tests::{HEALTHY, READY};
 
-    fn target(id: u64, silence_ms: u64, matched: u64) -> TransferTarget {
+    fn candidate(id: u64, silence_ms: u64, matched: u64) -> Candidate {
         let silence = Duration::from_millis(silence_ms);
-        TransferTarget {
-            id,
-            rank: LeaderRank::Normal,
-            silence,
-            matched: Some(matched),
-            is_connected: true,
-        }
+        Candidate { id, silence, matched: Some(matched), ..READY }
     }
 
-    fn readiness(targets: &[TransferTarget]) -> TransferReadiness {
-        transfer_readiness(targets, targets.len(), 90)
+    fn readiness(candidates: &[Candidate]) -> TransferReadiness {
+        transfer_readiness(&best_first(candidates.to_vec()), candidates.len(), 90)
     }
 
     #[test]
     fn leadership_goes_only_to_a_voter_with_the_whole_log() {
-        let (behind, ready, quicker) = (target(3, 20, 89), target(4, 50, 90), target(5, 10, 90));
+        let (behind, ready) = (candidate(3, 20, 89), candidate(4, 50, 90));
         assert_eq!(readiness(&[]), Nobody);
         assert_eq!(readiness(&[behind]), Behind);
         assert_eq!(readiness(&[behind, ready]), Ready(4));
-        assert_eq!(readiness(&[ready, quicker]), Ready(5));
+        assert_eq!(readiness(&[ready, candidate(5, 10, 90)]), Ready(5));
     }
 
     #[test]
     fn leadership_goes_only_to_a_connected_voter() {
-        let restarted = TransferTarget { is_connected: false, ..target(3, 10, 90) };
+        let restarted = Candidate { is_connected: false, ..candidate(3, 10, 90) };
         assert_eq!(readiness(&[restarted]), Behind);
-        assert_eq!(readiness(&[restarted, target(4, 50, 90)]), Ready(4));
+        assert_eq!(readiness(&[restarted, candidate(4, 50, 90)]), Ready(4));
     }
 
     #[test]
-    fn the_best_rank_is_preferred() {
-        let (behind, ready) = (target(3, 20, 89), target(4, 50, 90));
-        let far = TransferTarget { rank: LeaderRank::LastResort, ..target(5, 10, 90) };
-        let low = TransferTarget { rank: LeaderRank::LowDisk, ..target(6, 5, 90) };
-        assert_eq!(readiness(&[low, far, ready]), Ready(4));
-        assert_eq!(readiness(&[low, far]), Ready(5));
-        assert_eq!(
-            readiness(&[low]),
-            Ready(6),
-            "a voter without a current report is still accepted"
-        );
+    fn a_better_successor_gets_time_to_catch_up() {
+        let (behind, ready) = (candidate(3, 20, 89), candidate(4, 50, 90));
+        let last_resort = RankReport { rank: LeaderRank::LastResort, ..HEALTHY };
+        let far = Candidate { report: Some(last_resort), ..candidate(5, 10, 90) };
+        let unknown = Candidate { report: None, ..candidate(6, 5, 90) };
+        assert_eq!(readiness(&[unknown, far, ready]), Ready(4));
+        assert_eq!(readiness(&[unknown, far]), Ready(5));
+        assert_eq!(readiness(&[unknown]), Ready(6), "a voter without a report is still accepted");
         assert_eq!(readiness(&[far, behind]), SecondBest(5));
         assert_eq!(
             transfer_readiness(&[far], 2, 90),
             SecondBest(5),
             "one voter has not responded yet"
         );
-        assert_eq!(transfer_readiness(&[far, ready], 4, 90), Ready(4));
-        assert_eq!(readiness(&[low, TransferTarget { matched: Some(89), ..far }]), SecondBest(6));
+        assert_eq!(transfer_readiness(&[ready, far], 4, 90), Ready(4));
+        assert_eq!(readiness(&[unknown, Candidate { matched: Some(89), ..far }]), SecondBest(6));
     }
 }

@@ -5,3 +5,4 @@ pub mod heartbeat;
 pub mod pre_vote;
 pub mod quorum;
 pub mod rank;
+pub mod successor;

@@ -240,11 +240,6 @@ impl Ranks {
     pub fn is_stopping(&self, peer: u64) -> bool {
         lock(&self.peers).get(&peer).is_some_and(|(report, _)| report.is_stopping)
     }
-
-    /// A peer's rank. A peer without a current report ranks as `LowDisk`.
-    pub fn of_peer(&self, peer: u64) -> LeaderRank {
-        self.peer(peer).map_or(LeaderRank::LowDisk, |report| report.rank)
-    }
 }
 
 #[cfg(test)]
@@ -254,12 +249,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_peer_has_the_rank_of_its_current_report() {
         let (leader, peer) = (Ranks::default(), Ranks::new(true));
-        assert_eq!(leader.of_peer(1), LeaderRank::LowDisk, "no report yet");
+        let rank = || leader.peer(1).map(|report| report.rank);
+        assert_eq!(rank(), None, "no report yet");
         leader.note_peer(1, &peer.report());
-        assert_eq!(leader.of_peer(1), LeaderRank::LastResort);
+        assert_eq!(rank(), Some(LeaderRank::LastResort));
         peer.note_own_disk(Space { free_bytes: 0, total_bytes: 1 }, true);
         leader.note_peer(1, &peer.report());
-        assert_eq!(leader.of_peer(1), LeaderRank::LowDisk, "low disk takes precedence");
+        assert_eq!(rank(), Some(LeaderRank::LowDisk), "low disk takes precedence");
 
         leader.note_peer(2, &AppendReply::default());
         assert_eq!(
@@ -274,7 +270,7 @@ mod tests {
             "nothing is wrong"
         );
         tokio::time::advance(PEER_REPORT_VALID).await;
-        assert_eq!((leader.peer(2), leader.of_peer(2)), (None, LeaderRank::LowDisk));
+        assert_eq!(leader.peer(2), None);
     }
 
     #[tokio::test(start_paused = true)]
