@@ -305,6 +305,11 @@ mod tests {
             "one voter has not responded yet"
         );
         assert_eq!(transfer_readiness(&[ready, far], 4, 90), Ready(4));
+
+        let starved = RankReport { is_starved: true, ..HEALTHY };
+        let starved = Candidate { report: Some(starved), ..candidate(7, 5, 90) };
+        assert_eq!(readiness(&[starved, behind]), SecondBest(7));
+        assert_eq!(readiness(&[starved]), Ready(7), "all voters may be starved");
         assert_eq!(readiness(&[unknown, Candidate { matched: Some(89), ..far }]), SecondBest(6));
     }
 }

@@ -27,19 +27,30 @@ pub struct Candidate {
 /// What speaks against a candidate as the leader, in order of weight. Less is better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Drawbacks {
-    rank: LeaderRank,
+    /// The rank, if it shows a problem with the member's disk or data.
+    fault: Option<LeaderRank>,
+    /// A starved leader's clients lose their locks, and it may keep leadership for ten minutes.
+    is_starved: bool,
+    is_last_resort: bool,
+    /// This weighs least, because a healthy server also reports it for a second after it starts.
+    cannot_lead: bool,
 }
 
 impl Candidate {
     pub fn drawbacks(&self) -> Drawbacks {
         // A member without a current report may have any problem.
         let rank = self.report.map_or(LeaderRank::LowDisk, |report| report.rank);
-        Drawbacks { rank }
+        Drawbacks {
+            fault: (rank >= LeaderRank::Corrupt).then_some(rank),
+            is_starved: self.report.is_some_and(|report| report.is_starved),
+            is_last_resort: rank == LeaderRank::LastResort,
+            cannot_lead: self.report.is_some_and(|report| report.cannot_lead),
+        }
     }
 
-    /// Whether the candidate would lead as well as any other.
+    /// Whether the candidate, once elected, would lead as well as any other.
     pub fn is_healthy(&self) -> bool {
-        self.report.is_some_and(|report| report.rank == LeaderRank::Normal)
+        self.report.is_some_and(|report| report.rank == LeaderRank::Normal && !report.is_starved)
     }
 }
 
@@ -83,7 +94,9 @@ pub mod tests {
             Candidate { matched: Some(89), ..READY },
             Candidate { matched: None, ..READY },
             Candidate { is_connected: false, ..READY },
+            reporting(RankReport { cannot_lead: true, ..HEALTHY }),
             ranked(LeaderRank::LastResort),
+            reporting(RankReport { is_starved: true, ..HEALTHY }),
             ranked(LeaderRank::Corrupt),
             Candidate { report: None, ..READY },
             ranked(LeaderRank::Stalled),
