@@ -86,6 +86,7 @@ impl AdminService {
                 peer_address: member.peer_address.clone(),
             }),
             tick_stalls: self.proposer.stalls(),
+            cpu_starved: self.ranks.is_starved(),
             disk_low: self.ranks.disk_is_low(),
             disk_free_bytes: self.ranks.free_bytes(),
             corruption: disk.corruption.clone().unwrap_or_default(),

@@ -343,6 +343,11 @@ fn clock(page: &mut MetricsPage, status: &StatusResponse) {
         "Number of times this server stalled for more than 0.6 seconds while it was the leader.",
         status.tick_stalls as f64,
     );
+    page.gauge(
+        "raftlock_cpu_starved",
+        "1 if this server could not run for over half of each of the last three seconds, as under a CPU limit. Otherwise 0.",
+        status.cpu_starved.into(),
+    );
 }
 
 fn commits(page: &mut MetricsPage, observed: &Observed) {

@@ -111,10 +111,10 @@ pub struct Environment {
     /// The state machine versions under which the server serves. It reports the newest to its peers.
     #[doc(hidden)]
     pub rules: RangeInclusive<u32>,
-    /// Whether the server has its own process, and a thread that nothing else blocks. Only then can
-    /// it tell that it is starved of CPU time.
+    /// Whether the server has its own process, so that no application blocks its thread. Only then
+    /// can it tell that it is starved of CPU time.
     #[doc(hidden)]
-    pub has_own_thread: bool,
+    pub has_own_process: bool,
 }
 
 impl Default for Environment {
@@ -128,7 +128,7 @@ impl Default for Environment {
             space: Arc::new(DiskSpace),
             witness: None,
             rules: RULES_SERVED,
-            has_own_thread: false,
+            has_own_process: false,
         }
     }
 }

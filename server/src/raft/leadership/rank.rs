@@ -5,7 +5,7 @@
 //! disk, and `node/placement.rs` acts on the ranks.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -21,6 +21,10 @@ const PEER_REPORT_VALID: Duration = Duration::from_secs(2);
 /// How long a server that failed to replicate as the leader keeps the worst rank. Only another term
 /// as the leader could show that the cause is gone.
 const STALLED_FOR: Duration = Duration::from_secs(60);
+
+/// A server counts as starved after this many consecutive seconds, so that one pause causes no
+/// transfer and no warning.
+const STARVED_SECONDS: u32 = 3;
 
 /// How suitable a server is as the leader, best first. Ranks affect only who is elected,
 /// never safety.
@@ -105,7 +109,8 @@ pub struct Ranks {
     stopping: AtomicBool,
     lacks_quorum: AtomicBool,
     cannot_forward: AtomicBool,
-    starved: AtomicBool,
+    /// In how many consecutive seconds this server has been kept off the CPU.
+    starved_seconds: AtomicU32,
     /// When a leader last sent an append or a heartbeat.
     leader_heard: Mutex<Option<Instant>>,
     /// The latest report of each member that has ever responded to this leader, by server ID.
@@ -175,7 +180,14 @@ impl Ranks {
 
     /// Records whether this server was kept off the CPU in the last second.
     pub fn note_starved(&self, is_starved: bool) {
-        self.starved.store(is_starved, Ordering::Relaxed);
+        let before = self.starved_seconds.load(Ordering::Relaxed);
+        let seconds = if is_starved { before.saturating_add(1) } else { 0 };
+        self.starved_seconds.store(seconds, Ordering::Relaxed);
+    }
+
+    /// Whether this server has been kept off the CPU for several seconds.
+    pub fn is_starved(&self) -> bool {
+        self.starved_seconds.load(Ordering::Relaxed) >= STARVED_SECONDS
     }
 
     /// Records that a leader's append or heartbeat arrived.
@@ -206,7 +218,7 @@ impl Ranks {
             stopping,
             cannot_lead: stopping || self.lacks_quorum.load(Ordering::Relaxed),
             cannot_forward: self.cannot_forward(),
-            starved: self.starved.load(Ordering::Relaxed),
+            starved: self.starved_seconds.load(Ordering::Relaxed) > 0,
             ..AppendReply::default()
         }
     }

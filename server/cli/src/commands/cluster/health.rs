@@ -29,7 +29,8 @@ Examples:
 ///
 /// A disk that is stalled, corrupt or too slow causes only a warning, as long as its server can
 /// serve requests. So does a voter whose round trip to a quorum is much longer than that of another
-/// server in --endpoints. An ACL, TLS or JWKS file that fails to load also causes only a warning.
+/// server in --endpoints. A server that is starved of CPU time, and an ACL, TLS or JWKS file that
+/// fails to load, also cause only a warning.
 ///
 /// For a readiness probe, set --endpoints to the server's own address only. Do not use this command
 /// as a liveness probe.
@@ -168,10 +169,14 @@ fn no_new_locks(status: &StatusResponse) -> Option<&str> {
     status.no_new_locks.as_deref().filter(|why| !why.is_empty())
 }
 
-/// The warnings about one server's own settings and files.
+/// The warnings about one server's own settings, CPU time and files.
 fn own_warnings(server @ (_, response): &ServerStatus) -> Vec<String> {
     let Ok(status) = response else { return Vec::new() };
     let mut warnings = Vec::from_iter(timing_warning(server).map(str::to_owned));
+    if status.cpu_starved {
+        let advice = "check its CPU limit, and the load on its host";
+        warnings.push(format!("the server is starved of CPU time; {advice}"));
+    }
     warnings.extend(status.reload_failures.iter().map(reloads::warning));
     warnings
 }

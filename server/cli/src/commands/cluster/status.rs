@@ -149,6 +149,7 @@ fn facts(responses: &[&StatusResponse]) -> Vec<Vec<String>> {
         fact("rules", &state_machine_version),
         fact("last token", &|s| s.last_token.to_string()),
         fact("tick stalls", &|s| s.tick_stalls.to_string()),
+        fact("starved of CPU", &|s| if s.cpu_starved { "yes" } else { "no" }.to_owned()),
         fact("cluster clock", &|s| or_dash(&s.cluster_clock)),
         fact("commands per batch", &|s| ratio(work(s).commands, work(s).batches)),
         fact("queued", &|s| micros(work(s).queued_us, work(s).commands)),

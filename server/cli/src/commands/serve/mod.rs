@@ -137,7 +137,7 @@ fn start(
     if let Err(error) = host::raise_descriptors_max() {
         tracing::warn!(%error, "cannot raise the open file limit");
     }
-    let environment = Environment { log_control, has_own_thread: true, ..Environment::default() };
+    let environment = Environment { log_control, has_own_process: true, ..Environment::default() };
     crate::os::runtime::block_on(serve(config, environment, stay_when_failed))
 }
 

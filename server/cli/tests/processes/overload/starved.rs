@@ -5,10 +5,13 @@ use std::time::Duration;
 
 use raftlock::Client;
 use raftlock_harness::cluster::eventually;
+use raftlock_harness::http::metric;
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use super::floods::{Flood, FloodKind};
 use super::{DURATION, Deployment};
+use crate::cli_support::{finish, raftlock};
 use crate::support::{Processes, chosen_binary, cpu_seconds};
 
 /// The default period of a cgroup's CPU quota.
@@ -35,6 +38,28 @@ async fn with_quota<T>(
     };
     cluster.signal(at, libc::SIGCONT);
     output
+}
+
+async fn until_starved(cluster: &Processes, at: usize) {
+    let is_starved = async || cluster.status(at).await?.cpu_starved.then_some(());
+    eventually("the server reports that it is starved", is_starved).await;
+}
+
+#[tokio::test]
+async fn health_and_the_metrics_show_a_starved_server() {
+    let cluster = Processes::start_binary(1, &[], chosen_binary()).await;
+    let shown = async {
+        until_starved(&cluster, 0).await;
+        assert_eq!(metric(&cluster.http(0), "raftlock_cpu_starved").await, 1);
+
+        let health = raftlock(["health", "--endpoints", &cluster.endpoints()]);
+        let done = spawn_blocking(|| finish(health)).await.expect("the command finishes");
+        done.exits(0).complains(&["warning", "the server is starved of CPU time"]);
+    };
+    with_quota(&cluster, 0, PERIOD / 10, shown).await;
+
+    let has_recovered = async || (!cluster.status(0).await?.cpu_starved).then_some(());
+    eventually("the report ends", has_recovered).await;
 }
 
 #[tokio::test]
@@ -70,6 +95,22 @@ async fn a_starved_leader_does_not_choose_a_starved_successor() {
         eventually("the healthy server leads", is_replaced).await;
     };
     with_quota(&cluster, leader, quota, with_quota(&cluster, starved, quota, recovery)).await;
+}
+
+#[tokio::test]
+async fn a_transfer_that_names_no_voter_avoids_a_starved_one() {
+    let cluster = Processes::start_binary(3, &[], chosen_binary()).await;
+    let starved = (cluster.leader().await + 1) % 3;
+
+    let transfers = async {
+        until_starved(&cluster, starved).await;
+        // By chance, the starved voter would be the first to have the whole log in some of them.
+        for _ in 0..12 {
+            cluster.hand_over(cluster.leader().await).await;
+            assert_ne!(cluster.leader().await, starved);
+        }
+    };
+    with_quota(&cluster, starved, PERIOD / 4, transfers).await;
 }
 
 #[tokio::test]
