@@ -163,6 +163,9 @@ pub struct AppendReply {
     /// The follower is kept off the CPU, so a starved leader gains nothing by transferring leadership to it.
     #[prost(bool, tag = "18")]
     pub starved: bool,
+    /// The follower has recently given up leadership because it was starved. Without its load, it may not look starved now.
+    #[prost(bool, tag = "19")]
+    pub was_starved: bool,
     #[prost(oneof = "append_reply::Result", tags = "2, 3, 4")]
     pub result: ::core::option::Option<append_reply::Result>,
 }

@@ -26,6 +26,11 @@ const STALLED_FOR: Duration = Duration::from_secs(60);
 /// transfer and no warning.
 const STARVED_SECONDS: u32 = 3;
 
+/// For how long a starved leader that has transferred leadership makes no second such transfer, and
+/// advises against itself as a successor. It is long, because the load may starve whichever server
+/// leads, and each transfer interrupts the service.
+pub const WAS_STARVED_FOR: Duration = Duration::from_mins(10);
+
 /// How suitable a server is as the leader, best first. Ranks affect only who is elected,
 /// never safety.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,6 +100,8 @@ pub struct RankReport {
     pub is_stopping: bool,
     /// The follower is kept off the CPU.
     pub is_starved: bool,
+    /// The follower has recently given up leadership because it was starved.
+    pub was_starved: bool,
 }
 
 /// This server's rank, and the latest reports of its peers.
@@ -111,6 +118,8 @@ pub struct Ranks {
     cannot_forward: AtomicBool,
     /// In how many consecutive seconds this server has been kept off the CPU.
     starved_seconds: AtomicU32,
+    /// When this server last gave up leadership because it was starved.
+    left_starved_at: Mutex<Option<Instant>>,
     /// When a leader last sent an append or a heartbeat.
     leader_heard: Mutex<Option<Instant>>,
     /// The latest report of each member that has ever responded to this leader, by server ID.
@@ -190,6 +199,16 @@ impl Ranks {
         self.starved_seconds.load(Ordering::Relaxed) >= STARVED_SECONDS
     }
 
+    /// Records that this server has given up leadership because it was starved.
+    pub fn note_left_starved(&self) {
+        *lock(&self.left_starved_at) = Some(Instant::now());
+    }
+
+    /// Whether this server has done so within [`WAS_STARVED_FOR`].
+    pub fn was_starved(&self) -> bool {
+        lock(&self.left_starved_at).is_some_and(|at| at.elapsed() < WAS_STARVED_FOR)
+    }
+
     /// Records that a leader's append or heartbeat arrived.
     pub fn note_leader_contact(&self) {
         *lock(&self.leader_heard) = Some(Instant::now());
@@ -219,6 +238,7 @@ impl Ranks {
             cannot_lead: stopping || self.lacks_quorum.load(Ordering::Relaxed),
             cannot_forward: self.cannot_forward(),
             starved: self.starved_seconds.load(Ordering::Relaxed) > 0,
+            was_starved: self.was_starved(),
             ..AppendReply::default()
         }
     }
@@ -232,6 +252,7 @@ impl Ranks {
             cannot_forward: reply.cannot_forward,
             is_stopping: reply.stopping,
             is_starved: reply.starved,
+            was_starved: reply.was_starved,
         };
         lock(&self.peers).insert(peer, (report, Instant::now()));
     }
@@ -277,7 +298,8 @@ mod tests {
                 cannot_lead: false,
                 cannot_forward: false,
                 is_stopping: false,
-                is_starved: false
+                is_starved: false,
+                was_starved: false
             }),
             "nothing is wrong"
         );

@@ -32,6 +32,8 @@ pub struct Drawbacks {
     /// A starved leader's clients lose their locks, and it may keep leadership for ten minutes.
     is_starved: bool,
     is_last_resort: bool,
+    /// Its load would probably starve it again.
+    was_starved: bool,
     /// This weighs least, because a healthy server also reports it for a second after it starts.
     cannot_lead: bool,
 }
@@ -44,6 +46,7 @@ impl Candidate {
             fault: (rank >= LeaderRank::Corrupt).then_some(rank),
             is_starved: self.report.is_some_and(|report| report.is_starved),
             is_last_resort: rank == LeaderRank::LastResort,
+            was_starved: self.report.is_some_and(|report| report.was_starved),
             cannot_lead: self.report.is_some_and(|report| report.cannot_lead),
         }
     }
@@ -74,6 +77,7 @@ pub mod tests {
         cannot_forward: false,
         is_stopping: false,
         is_starved: false,
+        was_starved: false,
     };
 
     pub const READY: Candidate = Candidate {
@@ -95,6 +99,7 @@ pub mod tests {
             Candidate { matched: None, ..READY },
             Candidate { is_connected: false, ..READY },
             reporting(RankReport { cannot_lead: true, ..HEALTHY }),
+            reporting(RankReport { was_starved: true, ..HEALTHY }),
             ranked(LeaderRank::LastResort),
             reporting(RankReport { is_starved: true, ..HEALTHY }),
             ranked(LeaderRank::Corrupt),
