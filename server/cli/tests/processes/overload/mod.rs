@@ -51,9 +51,7 @@ struct Deployment {
 
 impl Deployment {
     async fn start(binary: PathBuf) -> Deployment {
-        let files = getrlimit(Resource::Nofile);
-        setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })
-            .expect("within the hard limit");
+        raise_file_limit();
         let all = affinity();
         set_affinity(&first_core(&all));
         let cluster = Processes::start_binary(3, &[], binary.clone()).await;
@@ -125,6 +123,12 @@ impl Deployment {
         }
         rejected
     }
+}
+
+fn raise_file_limit() {
+    let files = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })
+        .expect("within the hard limit");
 }
 
 fn affinity() -> libc::cpu_set_t {

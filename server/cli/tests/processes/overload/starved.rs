@@ -1,16 +1,19 @@
 //! A leader that is kept off the CPU, as by a quota, still sends its heartbeats in time. Raft would
 //! never replace it, so it must transfer leadership.
 
+use std::future::poll_fn;
 use std::time::Duration;
 
-use raftlock::Client;
+use futures_util::FutureExt;
+use raftlock::{Client, EventFilter, EventReceiver, LockEvent, LockGuard};
 use raftlock_harness::cluster::eventually;
 use raftlock_harness::http::metric;
+use tokio::task::coop::unconstrained;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use super::floods::{Flood, FloodKind};
-use super::{DURATION, Deployment};
+use super::{DURATION, Deployment, raise_file_limit};
 use crate::cli_support::{finish, raftlock};
 use crate::support::{Processes, chosen_binary, cpu_seconds};
 
@@ -40,6 +43,43 @@ async fn with_quota<T>(
     output
 }
 
+/// A client that lists all servers, and holds one lock.
+struct Holder {
+    client: Client,
+    guard: LockGuard,
+    events: EventReceiver,
+    failovers: usize,
+}
+
+impl Holder {
+    async fn start(cluster: &Processes, number: usize, ttl: Duration) -> Holder {
+        let (sender, events) = raftlock::event_queue(EventFilter::Rare);
+        let builder = Client::builder().endpoints(cluster.endpoints()).event_queue(sender);
+        let client = builder.connect().await.expect("it serves");
+        let guard = client.lock(format!("held-{number}")).ttl(ttl).await.expect("granted");
+        Holder { client, guard, events, failovers: 0 }
+    }
+
+    /// How often the client has left a server so far.
+    fn failovers(&mut self) -> usize {
+        // tokio's budget would hide the events of all but the first clients that a task checks.
+        let mut next =
+            || unconstrained(poll_fn(|context| self.events.poll(context))).now_or_never();
+        while let Some(Some(event)) = next() {
+            self.failovers += usize::from(matches!(event, LockEvent::Failover { .. }));
+        }
+        self.failovers
+    }
+
+    /// Acquires and releases a lock. Returns how long that took.
+    async fn time_pair(&self) -> Duration {
+        let began = Instant::now();
+        let guard = self.client.lock(format!("{}/pair", self.guard.name())).await;
+        guard.expect("granted").release().await.expect("released");
+        began.elapsed()
+    }
+}
+
 async fn until_starved(cluster: &Processes, at: usize) {
     let is_starved = async || cluster.status(at).await?.cpu_starved.then_some(());
     eventually("the server reports that it is starved", is_starved).await;
@@ -63,17 +103,29 @@ async fn health_and_the_metrics_show_a_starved_server() {
 }
 
 #[tokio::test]
-async fn a_starved_leader_transfers_leadership() {
+async fn a_starved_leader_transfers_leadership_and_its_clients_move() {
     let cluster = Processes::start_binary(3, &[], chosen_binary()).await;
     let leader = cluster.leader().await;
     let name = cluster.status(leader).await.expect("it serves").leader_name;
+    let mut holder = Holder::start(&cluster, 0, Duration::from_secs(120)).await;
 
     let is_replaced = async || {
         let seen = cluster.status((leader + 1) % 3).await?.leader_name;
         (!seen.is_empty() && seen != name).then_some(())
     };
-    with_quota(&cluster, leader, PERIOD / 10, eventually("a new leader", is_replaced)).await;
+    let moved = async {
+        eventually("a new leader", is_replaced).await;
+        eventually("the client moves", async || (holder.failovers() > 0).then_some(())).await;
+    };
+    with_quota(&cluster, leader, PERIOD / 10, moved).await;
     cluster.until_logged("the leader is starved of CPU time").await;
+    assert!(holder.guard.is_held());
+
+    // The server no longer looks starved, but its load would return with leadership.
+    for _ in 0..4 {
+        cluster.hand_over(cluster.leader().await).await;
+        assert_ne!(cluster.leader().await, leader);
+    }
 }
 
 #[tokio::test]
@@ -139,4 +191,63 @@ async fn no_lock_is_lost_when_the_leader_gets_a_fifth_of_the_cpu_time_that_it_us
         assert!(guard.is_held(), "{}: {:?}", guard.name(), guard.loss_detail());
     }
     assert_ne!(cluster.leader().await, leader);
+}
+
+/// Starts 1,000 clients, all of which use the leader.
+async fn fleet(cluster: &Processes) -> Vec<Holder> {
+    raise_file_limit();
+    let mut holders = Vec::new();
+    for number in 0..1_000 {
+        holders.push(Holder::start(cluster, number, Duration::from_secs(30)).await);
+    }
+    holders
+}
+
+fn assert_each_kept_its_lock_and_moved(holders: &mut [Holder], times: usize) {
+    for holder in holders {
+        assert!(holder.guard.is_held(), "{:?}", holder.guard.loss_detail());
+        assert_eq!(holder.failovers(), times, "{}", holder.guard.name());
+    }
+}
+
+#[tokio::test]
+#[ignore = "measures real time: .ci/run overload"]
+async fn a_fleet_leaves_a_starved_leader_once_and_is_fast_again() {
+    let cluster = Processes::start_binary(3, &[], chosen_binary()).await;
+    let mut holders = fleet(&cluster).await;
+    let leader = cluster.leader().await;
+
+    let measured = async {
+        cluster.until_logged("starved of CPU time: transferring leadership").await;
+        sleep(DURATION).await;
+
+        // The pause keeps the pairs out of step with the quota's period.
+        let mut times = Vec::new();
+        for holder in holders.iter().step_by(10) {
+            times.push(holder.time_pair().await);
+            sleep(PERIOD / 7).await;
+        }
+        times.sort();
+        println!("a pair takes {:.1?} (median), {:.1?} (90th percentile)", times[50], times[90]);
+        assert!(times[90] < PERIOD / 4, "clients still wait for the starved server");
+        sleep(DURATION).await;
+    };
+    with_quota(&cluster, leader, PERIOD / 5, measured).await;
+    assert_each_kept_its_lock_and_moved(&mut holders, 1);
+}
+
+#[tokio::test]
+#[ignore = "measures real time: .ci/run overload"]
+async fn a_fleet_stays_where_it_is_if_all_servers_are_starved() {
+    let cluster = Processes::start_binary(3, &[], chosen_binary()).await;
+    let mut holders = fleet(&cluster).await;
+
+    let quota = PERIOD / 5;
+    let test = async {
+        cluster.until_logged("no other voter can take over").await;
+        sleep(2 * DURATION).await;
+    };
+    let two = with_quota(&cluster, 1, quota, with_quota(&cluster, 2, quota, test));
+    with_quota(&cluster, 0, quota, two).await;
+    assert_each_kept_its_lock_and_moved(&mut holders, 0);
 }
