@@ -11,11 +11,11 @@ use crate::api::edge::{Edge, Route};
 use crate::raft::RaftHandle;
 
 /// The pause between two checks. Each check costs the leader one round of heartbeats.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long a follower that is behind may apply nothing, unless `--election-max` is longer. This
-/// outlasts a disk stall of 3 s.
-const STUCK_LIMIT_MIN: Duration = Duration::from_secs(4);
+/// How long a follower that is behind may apply nothing, unless `--election-max` is longer. A false
+/// alarm only makes the watches reopen, because it moves no session.
+const STUCK_LIMIT_MIN: Duration = Duration::from_secs(1);
 
 /// Without a read index, the watches end once the leader has been silent for this many election
 /// timeouts, but at least [`SILENCE_LIMIT_MIN`]. A leader that yields is silent for six.
@@ -60,7 +60,8 @@ pub async fn end_stale_watches(edge: &Edge, raft: &RaftHandle) {
             Ok(index) if index <= progress.applied_index => false,
             Ok(_) => {
                 let (_, since) = behind.get_or_insert((progress, Instant::now()));
-                since.elapsed() >= stuck_limit
+                // On a steadily slow disk, the next entry may queue behind another write.
+                since.elapsed() >= stuck_limit + 2 * raft.ranks().disk().fsync
             }
             // By itself, a failure only indicates an election or a slow quorum.
             Err(_) => raft.leader_silence().is_some_and(|silence| silence >= silence_limit),

@@ -125,7 +125,7 @@ fn a_follower_that_the_leader_cannot_dial_ends_its_watches() {
         let status = timeout(30 * SECOND, stale).await.expect("the watch ends").expect("no panic");
         assert_eq!(status.code(), Code::Unavailable);
         assert!(status.message().contains("too far behind the leader"), "{status}");
-        assert_elapsed(blocked, 4_000..5_300);
+        assert_elapsed(blocked, 1_000..1_600);
 
         assert!(!others.iter().any(JoinHandle::is_finished));
         assert!(cluster.status(follower).ready);
@@ -155,7 +155,7 @@ fn a_long_election_timeout_extends_the_limit() {
         let blocked = now();
         let _guard = Fault::Firewall.inject(cluster, leader, follower).await;
         timeout(30 * SECOND, stale).await.expect("the watch ends").expect("no panic");
-        assert_elapsed(blocked, 8_000..9_400);
+        assert_elapsed(blocked, 8_000..8_600);
     });
 }
 
@@ -180,7 +180,7 @@ fn assert_sdk_watches_resume(fault: Fault) {
                 .expect("the watch resumes")
                 .expect("a state");
             assert_eq!(state.holder().map(|holder| holder.token), Some(guard.token()));
-            assert_elapsed(changed, 4_000..5_500);
+            assert_elapsed(changed, 1_000..1_800);
         }
 
         assert!(held.is_held() && bystanders.is_held());
@@ -338,6 +338,19 @@ async fn assert_nothing_moves(
     let (client, mut events) = client_on(cluster, follower, other).await;
     let held = client.lock("held").await.expect("granted");
     let open_watch = watch(cluster, follower);
+    open_watches_beside_changes(cluster, leader, &client, time).await;
+
+    assert!(!open_watch.is_finished(), "the watch ended: {:?}", open_watch.await);
+    assert_eq!(failovers(&mut events), [""; 0]);
+    assert!(held.is_held());
+}
+
+async fn open_watches_beside_changes(
+    cluster: &Cluster,
+    leader: Server,
+    client: &Client,
+    time: Duration,
+) {
     let writer = cluster.client_of("writer", &[leader]);
     spawn_local(async move {
         loop {
@@ -352,18 +365,21 @@ async fn assert_nothing_moves(
         watches.push(client.watch("idle"));
         sleep(SECOND * 3 / 10).await;
     }
-
-    assert!(!open_watch.is_finished(), "the watch ended: {:?}", open_watch.await);
-    assert_eq!(failovers(&mut events), [""; 0]);
-    assert!(held.is_held());
 }
 
 #[test]
-fn a_followers_stalls_of_3_s_end_no_watch_and_move_no_session() {
+fn a_followers_stalls_of_3_s_move_no_session() {
     scenario(async |cluster| {
-        let servers @ [_, follower, _] = connected(cluster).await;
+        let [leader, follower, other] = connected(cluster).await;
         stall_repeatedly(cluster, vec![follower]);
-        assert_nothing_moves(cluster, servers, 22 * SECOND).await;
+        let (client, mut events) = client_on(cluster, follower, other).await;
+        let held = client.lock("held").await.expect("granted");
+        open_watches_beside_changes(cluster, leader, &client, 22 * SECOND).await;
+
+        assert!(held.is_held());
+        for reason in failovers(&mut events) {
+            assert!(reason.contains("too far behind"), "only watches may fail over: {reason}");
+        }
     });
 }
 
