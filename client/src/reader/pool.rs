@@ -4,7 +4,7 @@
 //! The pool's task (`task.rs`) opens a connection whenever something waits for one: a call that has
 //! no connection, or the monitor of a connection that the client is leaving.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ use crate::system::environment::{HEAD_START, Random};
 /// the number of connections per client address.
 const CONNECTIONS_MAX: usize = 16;
 
-/// How many connections a client opens in search of a server that has room for another watch.
+/// How many servers a client tries in search of one that has room for another watch.
 const SERVERS_TRIED_MAX: usize = 3;
 
 /// How often a watch that waits for a new connection checks whether an old one has room again.
@@ -49,6 +49,23 @@ struct State {
     search: Search,
     /// Whether anything has asked for a connection since the last one was opened.
     is_requested: bool,
+}
+
+impl State {
+    /// Whether a new connection could reach a server that the watch has not tried. A connection that
+    /// has no stream for the watch does not count, because the watch never gets there.
+    fn may_try_other_server(&self) -> bool {
+        let with_room = || {
+            self.connections.iter().filter(|one| one.accepts(CallKind::Watch { has_opened: true }))
+        };
+        let addresses = BTreeSet::from_iter(with_room().map(|one| &one.target.address));
+        let has_untried_address =
+            addresses.len() < self.search.endpoints.len().min(SERVERS_TRIED_MAX);
+        // Behind a load balancer, each connection to the same address may reach another server.
+        let has_few_connections = with_room().count() < SERVERS_TRIED_MAX;
+
+        (has_untried_address || has_few_connections) && self.connections.len() < CONNECTIONS_MAX
+    }
 }
 
 impl Pool {
@@ -189,7 +206,7 @@ impl Pool {
             let mut state = self.state();
             state.connections.make_contiguous().sort_by_key(|one| Arc::ptr_eq(one, full));
             state.search.skip(&full.target, failure);
-            state.connections.len() < SERVERS_TRIED_MAX
+            state.may_try_other_server()
         };
         if may_open {
             let _ = timeout(HEAD_START, self.search().changed()).await;

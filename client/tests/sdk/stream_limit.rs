@@ -3,8 +3,11 @@
 use std::time::Duration;
 
 use raftlock::{ErrorKind, EventFilter, Watch};
+use raftlock_proto::reason::TOO_MANY_WATCHES;
 use raftlock_proto::v1;
 use tokio::time::{Instant, sleep, timeout};
+use tonic::{Code, Status};
+use tonic_types::{ErrorDetails, StatusExt};
 
 use crate::support::table::Table;
 use crate::support::*;
@@ -67,4 +70,23 @@ async fn a_watch_beyond_the_last_connection_fails_and_names_the_limit() {
     serve_watches(&mut server, 1).await;
     assert!(watch.next().await.unwrap().is_free());
     assert_eq!(net.dials("a:1"), 16);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_leaves_a_full_server_to_which_the_client_has_many_connections() {
+    let net = Net::default();
+    let (mut full, mut other) = (net.server_with_streams("a:1", 8), net.server("b:1"));
+    other.set(State::Down);
+    let client = net.client("a:1,b:1");
+    // Three connections have no stream left for a watch, and the fourth has.
+    let _watches: Vec<Watch> = (0..20).map(|_| client.watch("k")).collect();
+    serve_watches(&mut full, 20).await;
+
+    other.set(State::Up);
+    let details = ErrorDetails::with_error_info(TOO_MANY_WATCHES, "raftlock", []);
+    let error = Status::with_error_details(Code::Unavailable, "too many watches", details);
+    full.responses.lock().unwrap().watch_errors = vec![error; 100].into();
+    let mut watch = client.watch("k");
+    serve_watches(&mut other, 1).await;
+    assert!(watch.next().await.unwrap().is_free());
 }
