@@ -18,7 +18,10 @@ import (
 const (
 	// pingLimit is the idle time before a ping, and its timeout: detects a frozen server in 4 s.
 	pingLimit = 2 * time.Second
-	idleLimit = 90 * time.Second // closes the connections to servers that are not used any more
+	// watchPingAfter is the idle time before a ping on a connection for watches. That ping has the
+	// timeout of a probe, so it detects a frozen server in 1.5 s.
+	watchPingAfter = time.Second
+	idleLimit      = 90 * time.Second // closes the connections to servers that are not used any more
 	// unusedLimit closes a socket that no request has claimed. Servers close it after 5 s without a
 	// request.
 	unusedLimit = 2 * time.Second
@@ -69,10 +72,10 @@ func (e unsentError) Unwrap() error { return e.error }
 
 // newConnection starts to dial. The dial outlives the call that needs it, so that short calls get
 // through on a slow network.
-func (c *cluster) newConnection(s *server, l *link) *connection {
+func (c *cluster) newConnection(s *server, over lane) *connection {
 	conn := &connection{
 		server: s,
-		link:   l,
+		link:   &s.links[over],
 		gate:   make(chan struct{}, 1),
 		slots: map[string]chan struct{}{
 			"Renew":  make(chan struct{}, upkeepMax),
@@ -121,6 +124,12 @@ func (c *cluster) newConnection(s *server, l *link) *connection {
 		if err != nil {
 			conn.retire()
 		} else {
+			if over == watches {
+				// A new client knows only the latency of this dial. The transport is still unused.
+				timeout := max(c.probeTimeout(), min(3*(now()-conn.began), pingLimit))
+				conn.transport.HTTP2.SendPingTimeout = watchPingAfter
+				conn.transport.HTTP2.PingTimeout = timeout
+			}
 			conn.established(first)
 		}
 		c.announce()

@@ -154,11 +154,12 @@ func TestOldConnectionOutlastsAnOutageInWhichNewOnesFail(t *testing.T) {
 
 func TestReconnectsArePacedAndOldConnectionsClose(t *testing.T) {
 	t.Parallel()
+	const lanes = 2 // the client has no watch
 	f := leaderless(t)
 	client, began := prompt(connect(t, f)), time.Now()
 	waitUntil(t, client, 50, func() bool { return f.sockets.Load() >= 4 })
-	want(t, int(f.sockets.Load()) <= int(laneCount)*(1+int(time.Since(began)/reconnectPause)), true)
-	eventually(t, func() bool { return f.closed.Load() > 0 && f.sockets.Load()-f.closed.Load() <= 2*int32(laneCount) })
+	want(t, int(f.sockets.Load()) <= lanes*(1+int(time.Since(began)/reconnectPause)), true)
+	eventually(t, func() bool { return f.closed.Load() > 0 && f.sockets.Load()-f.closed.Load() <= 2*lanes })
 }
 
 func TestBlackHoledFirstEndpointIsPassedOver(t *testing.T) {
