@@ -4,6 +4,7 @@
 "use strict";
 const { connect, constants } = require("./builtins.js").http2;
 const { now } = require("./clock.js");
+const { timing } = require("./timing.js");
 
 /**
  * Silence is counted in ticks of this length, not in time: a blocked event loop must not look like
@@ -15,6 +16,11 @@ const TICK = 1000;
  * three seconds to respond.
  */
 const SILENT_TICKS_MAX = 4;
+/**
+ * A watch connection times out sooner, because closing it cancels no waiter. Its ping uses the
+ * probe timeout, split into steps so that a blocked event loop consumes only one.
+ */
+const PING_STEPS = 5;
 /** An idle connection is closed after this many ticks, because routers may drop it silently. */
 const IDLE_TICKS_MAX = 60;
 /**
@@ -51,6 +57,9 @@ class Connection {
   /** @type {{ why: string } | undefined} */
   end;
   #hasConnected = false;
+  #isForWatches;
+  /** The duration of the last ping, or at first of the handshakes. */
+  #roundTrip = 0;
   #onChange;
   #session;
   #socket;
@@ -63,8 +72,10 @@ class Connection {
    * @param {import("node:net").Socket} socket
    * @param {(connection: Connection) => void} onChange Called when the connection is established,
    *   and when it closes.
+   * @param {boolean} isForWatches
    */
-  constructor(origin, socket, onChange) {
+  constructor(origin, socket, onChange, isForWatches) {
+    this.#isForWatches = isForWatches;
     this.#onChange = onChange;
     this.#socket = socket;
     this.#session = connect(origin, {
@@ -146,6 +157,7 @@ class Connection {
     this.#silentTicks = 0;
     if (this.isGreeted || this.end) return;
     this.isGreeted = true;
+    this.#roundTrip = now() - this.began;
     this.#onChange(this);
   };
 
@@ -165,8 +177,29 @@ class Connection {
     } else if (++this.#silentTicks >= SILENT_TICKS_MAX) {
       this.#fail("server is not responding");
     } else if (this.#silentTicks === 1 && this.isGreeted) {
-      this.#session.ping((error) => error ?? this.#heard());
+      this.#ping();
     }
+  }
+
+  async #ping() {
+    const bytesRead = this.#socket.bytesRead;
+    let hasResponded = false;
+    this.#session.ping((error, duration) => {
+      if (error) return;
+      hasResponded = true;
+      this.#roundTrip = duration;
+      this.#heard();
+    });
+    if (!this.#isForWatches) return;
+
+    const timeout = Math.max(timing.probeTimeoutMin, 3 * this.#roundTrip);
+    for (let step = 0; step < PING_STEPS; step++) {
+      await new Promise((resolve) => setTimeout(resolve, timeout / PING_STEPS).unref());
+      // On a slow link, the response may be queued behind a long listing.
+      const isReceiving = this.#socket.bytesRead > bytesRead;
+      if (hasResponded || isReceiving || !this.isOpen) return;
+    }
+    this.#fail("server is not responding");
   }
 }
 

@@ -248,6 +248,7 @@ class Server {
         }
         this.#owner.onDial(this, Boolean(end) && !isAdditional);
       },
+      link === this.#links.watches,
     );
     this.#leaseCalls.set(connection, new Gate(LEASE_CALLS_MAX));
     const batcher = (/** @type {string} */ method) =>
