@@ -22,16 +22,10 @@ final class Health {
     static final long SILENCE = 500;
 
     /**
-     * The silence before a probe once the server has responded during a wait. If it fails later,
-     * the election takes longer than this anyway.
+     * The silence before a probe once the server has responded during a wait or a watch. Each probe
+     * is a quorum read, and a watch can stay open for months.
      */
     static final long SILENCE_QUEUED = 1_000;
-
-    /**
-     * The silence before a probe while only watches are open. Each probe is a quorum read, and a
-     * watch can stay open for months.
-     */
-    static final long SILENCE_WATCHING = 2_000;
 
     /**
      * The silence before a probe if the server has never responded. It is short, because a frozen
