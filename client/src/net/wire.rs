@@ -167,7 +167,8 @@ pub(crate) enum ServerEvent {
     // by `session`).
     Failed { key: Key, session: SessionId, error: OpError },
     Draining,
-    Moved,
+    // `leader` is empty if the server leads, or does not report the leader.
+    Moved { leader: String },
     // The period over which clients should spread their reconnects. See `keeper/spread.rs`.
     Spread(Duration),
 }
@@ -327,7 +328,7 @@ pub(crate) fn event(event: v1::SessionEvent) -> Option<ServerEvent> {
             error: op_error(m.error?),
         },
         Wire::Draining(_) => ServerEvent::Draining,
-        Wire::Moved(_) => ServerEvent::Moved,
+        Wire::Moved(m) => ServerEvent::Moved { leader: m.leader },
         Wire::Spread(m) => ServerEvent::Spread(Duration::from_millis(m.spread_ms)),
     })
 }

@@ -389,7 +389,7 @@ async fn moved_and_draining_events_on_the_previous_stream_are_ignored() {
     let mut next = b.stream().await;
     let resume = next.resume().await;
     // The client still reads the old stream, but must ignore these two events.
-    stream.send(Event::Moved(v1::Moved {})).await;
+    stream.send(Event::Moved(v1::Moved::default())).await;
     stream.send(Event::Draining(v1::Draining {})).await;
     settle().await;
     let held = vec![v1::HeldTicket { ticket: 1, token: 5 }];
@@ -421,7 +421,7 @@ async fn after_a_leader_change_the_sessions_resume_on_the_same_stream() {
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     let waiting = tokio::spawn(client.lock("l").ttl(s(9.0)).into_future());
     let lost = stream.acquire().await;
-    stream.send(Event::Moved(v1::Moved {})).await;
+    stream.send(Event::Moved(v1::Moved::default())).await;
     stream.resumed(1, &[(1, 5)], &[]).await;
     assert_eq!(stream.acquire().await, lost);
     stream.granted(1, 2, 6).await;
@@ -460,7 +460,7 @@ async fn locks_are_lost_if_a_resume_finds_that_the_session_has_expired() {
 async fn a_superseded_resume_is_retried_on_a_new_stream() {
     let (_net, _a, mut b, client, mut stream) = two().await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
-    stream.send(Event::Moved(v1::Moved {})).await;
+    stream.send(Event::Moved(v1::Moved::default())).await;
     let rejected = stream.resume().await;
     let reason = v1::session_lost::Reason::Superseded.into();
     stream.send(Event::Lost(v1::SessionLost { session: 1, key: rejected.key, reason })).await;
@@ -822,7 +822,7 @@ async fn a_holder_reconnects_immediately_when_a_stable_stream_closes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_client_moves_to_the_leader_only_when_it_first_connects() {
+async fn an_idle_client_moves_to_the_leader_only_when_it_first_connects() {
     let net = Net::default();
     let (mut a, mut b) = (net.server("a:1"), net.server("b:1"));
     // Each server reports the other as the leader.

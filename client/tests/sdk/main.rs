@@ -12,6 +12,7 @@ mod every;
 mod failover;
 mod guard;
 mod idle_sessions;
+mod leader_move;
 mod max_hold;
 mod nesting;
 mod network;

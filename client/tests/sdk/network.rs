@@ -210,7 +210,7 @@ async fn after_a_full_outage_the_old_stream_is_used_if_no_new_one_opens() {
     stream.renews = false;
     assert!(matches!(stream.op().await, Some(Op::Renew(_))));
     stream.renews = true;
-    stream.send(Event::Moved(v1::Moved {})).await;
+    stream.send(Event::Moved(v1::Moved::default())).await;
     stream.resumed(1, &[(1, 5)], &[]).await;
     assert!(stream.is_quiet_for(s(60.0)).await && guard.is_held());
 }

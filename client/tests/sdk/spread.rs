@@ -59,7 +59,7 @@ async fn an_idle_holder_reconnects_shortly_before_its_renewal_is_due() {
 async fn a_release_cancels_the_reconnect_delay() {
     let Holder { mut stream, guard, client: _client, first: _first, second: _second, .. } =
         holder(30.0).await;
-    stream.send(Event::Moved(v1::Moved {})).await;
+    stream.send(Event::Moved(v1::Moved::default())).await;
     assert!(stream.is_quiet_for(s(3.0)).await);
     let released = Instant::now();
     drop(guard);
@@ -89,7 +89,7 @@ async fn no_standby_connection_is_opened_while_the_fleet_resumes() {
     let (began, dials) = (Instant::now(), net.dials("b:1"));
     while began.elapsed() < s(80.0) {
         stream.send(Event::Spread(v1::ReconnectSpread { spread_ms: 10_000 })).await;
-        stream.send(Event::Moved(v1::Moved {})).await;
+        stream.send(Event::Moved(v1::Moved::default())).await;
         stream.resumed(1, &[(1, 5)], &[]).await;
         sleep(s(0.5)).await;
     }

@@ -187,9 +187,9 @@ impl EventQueue {
 
     /// Sends `Moved`, which tells the client to resume its sessions because this server's route to
     /// the leader has changed. Drops the unsent responses to earlier resumes.
-    pub fn moved(&self) {
+    pub fn moved(&self, leader: String) {
         lock(&self.state).forget_resumed(|_| true);
-        self.push(Event::Moved(Moved {}));
+        self.push(Event::Moved(Moved { leader }));
     }
 
     /// Ends the stream once the queued events have been sent. Only the first call has any effect.
@@ -446,7 +446,7 @@ mod tests {
         assert_eq!(held(&message), PART);
         assert!(queue.try_next().is_none());
         queue.push_resumed(resumed(1, 10 * PART));
-        queue.moved();
+        queue.moved(String::new());
         let message = queue.try_next().expect("a Moved event").expect("still open");
         assert!(
             matches!(message.events[..], [SessionEvent { event: Some(Event::Moved(_)) }]),

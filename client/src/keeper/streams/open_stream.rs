@@ -37,7 +37,7 @@ pub(in crate::keeper) struct OpenStream {
 /// Why the client is looking for another stream. It keeps using this one until that is open.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Leaving {
-    /// This is the client's first stream, and its server is a follower. The leader is tried once.
+    /// This server is a follower, and the client is new or busy. The leader is tried once.
     ForLeader(ConnectTarget),
     /// The connection accepts no health checks, usually because a proxy has sent GOAWAY. Any
     /// endpoint helps, including this one.

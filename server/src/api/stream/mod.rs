@@ -107,9 +107,12 @@ impl Edge {
                     if !forwards {
                         return Ending::Failed(status::no_leader());
                     }
-                    current = StreamRoute::of(&route.borrow_and_update(), queue);
-                    if !matches!(current, StreamRoute::Nowhere) {
-                        queue.moved();
+                    let next = route.borrow_and_update().clone();
+                    current = StreamRoute::of(&next, queue);
+                    match next {
+                        Route::Here(_) => queue.moved(String::new()),
+                        Route::There(relay) => queue.moved(relay.leader.1.client_address.clone()),
+                        Route::Nowhere(_) => {}
                     }
                 }
                 denial = &mut expelled => break Ending::Failed(status::access_denied(&denial)),

@@ -402,7 +402,7 @@ mod tests {
 
     #[test]
     fn a_resume_also_withholds_the_grant_and_retries_the_cancel() {
-        let (mut waits, moved) = (cancelled(), Event::Moved(v1::Moved {}));
+        let (mut waits, moved) = (cancelled(), Event::Moved(v1::Moved::default()));
         assert_eq!(
             sent(&mut waits, &[moved.clone(), resumed(&[1, 2], &[])]),
             [moved, resumed(&[2], &[1])]
