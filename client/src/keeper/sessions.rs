@@ -142,7 +142,7 @@ mod tests {
         let now = |ms| Now { boot: BootTime::read(&clock), at: start + Duration::from_millis(ms) };
         let terms = Duration::from_secs(30).into();
         let session =
-            || ClientSession::new(LeaseUse::Manual, terms, [7; 16], "me".into(), clock.clone(), 1);
+            || ClientSession::new(LeaseUse::Shared, terms, [7; 16], "me".into(), clock.clone(), 1);
         let mut sessions = Sessions::default();
         (1..=1_000).for_each(|slot| sessions.insert(Slot(slot), session()));
         sessions.wake_due(now(0));

@@ -9,7 +9,7 @@ use crate::session::lease::LeaseTerms;
 
 /// How many sessions without a lock stay open for reuse. An application with fixed TTLs needs far
 /// fewer. One that computes each TTL never reuses a session, and would otherwise accumulate them.
-const IDLE_MAX: usize = 64;
+pub(super) const IDLE_MAX: usize = 64;
 
 /// Excludes closing sessions.
 #[derive(Default)]

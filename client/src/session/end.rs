@@ -15,6 +15,10 @@ use crate::session::tickets::CallId;
 /// to one TTL after the cluster recovers.
 pub(super) const LEFT_BEHIND_LIMIT: Duration = Duration::from_secs(60 * 60);
 
+/// How long a private session waits for another lock. This bounds the sessions that a burst leaves
+/// behind. A limit on their number would instead slow down a client with more callers than that.
+const SPARE_LIMIT: Duration = Duration::from_secs(1);
+
 /// The maximum hold time of the session's only lock.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum HoldLimit {
@@ -108,7 +112,7 @@ impl ClientSession {
         }
 
         let free_at = self.lease.free_at()?;
-        let terms = LeaseTerms { ttl: self.lease.ttl, lock_delay: self.lease.lock_delay };
+        let terms = self.terms();
         Some(ClientSession {
             id: self.id,
             closing: CloseState::Wanted,
@@ -154,14 +158,40 @@ impl ClientSession {
         self.idle_since
     }
 
-    /// Whether the session can be closed: an unshared session once its locks are gone, or a shared
-    /// session after one TTL without requests.
+    pub(crate) fn terms(&self) -> LeaseTerms {
+        LeaseTerms { ttl: self.lease.ttl, lock_delay: self.lease.lock_delay }
+    }
+
+    /// Whether another lock with a maximum hold time may have this session to itself.
+    pub(crate) fn is_spare(&self, now: Now) -> bool {
+        let is_empty = self.tickets.is_empty() && self.extends.is_empty();
+        // A formerly shared session has a changed TTL too.
+        let is_as_opened = !self.must_send_ttl && !self.had_final_error;
+        self.kind == LeaseUse::Private
+            && is_empty
+            && is_as_opened
+            && self.hold_limit == HoldLimit::None
+            && self.is_attached()
+            && !self.is_closing()
+            && self.remaining(now).is_some_and(|left| left >= self.lease.ttl / 2)
+    }
+
+    /// How long the session stays open without requests.
+    pub(super) fn idle_limit(&self, now: Now) -> Duration {
+        match self.kind {
+            LeaseUse::Shared => self.lease.ttl,
+            _ if self.is_spare(now) => SPARE_LIMIT,
+            _ => Duration::ZERO,
+        }
+    }
+
+    /// Whether the session has had no requests for its idle limit, and can be closed.
     pub(crate) fn is_unused(&mut self, now: Now) -> bool {
         if !self.tickets.is_empty() || !self.extends.is_empty() {
             self.idle_since = None;
             return false;
         }
         let idle_since = *self.idle_since.get_or_insert(now.at);
-        self.kind != LeaseUse::Shared || now.at >= idle_since + self.lease.ttl
+        now.at >= idle_since + self.idle_limit(now)
     }
 }

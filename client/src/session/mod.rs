@@ -79,9 +79,9 @@ pub(crate) enum LeaseUse {
     /// One lock with `auto_renew(false)`. The lease is renewed only while waiting, once after the
     /// grant, and on `extend`.
     Manual,
-    /// No further locks, but the lease is renewed automatically. For one lock with a maximum hold
-    /// time, until that limit is reached. Also for a formerly shared session, after `extend` has
-    /// raised its TTL.
+    /// The lease is renewed automatically. For one lock at a time with a maximum hold time, until
+    /// such a limit is reached. Also for a formerly shared session, which takes no further locks
+    /// after `extend` has raised its TTL.
     Private,
 }
 
@@ -124,6 +124,9 @@ pub(crate) struct ClientSession {
     /// When to retry a rejected close.
     close_at: Option<Instant>,
     hold_limit: HoldLimit,
+    /// Whether a request got a final error. The client gives up on a release after two of those, so
+    /// the cluster may have a lock that only closing the session frees.
+    had_final_error: bool,
     /// Why the cluster last rejected a renewal or a resume, unless it has renewed the lease since.
     pub rejection: Option<OpError>,
 }
@@ -170,6 +173,7 @@ impl ClientSession {
             closing: CloseState::No,
             close_at: None,
             hold_limit: HoldLimit::None,
+            had_final_error: false,
             rejection: None,
         }
     }
@@ -616,6 +620,7 @@ impl ClientSession {
         effects: &mut Effects,
     ) {
         if let TicketResponse::Error(error) = &outcome {
+            self.had_final_error |= !error.is_transient();
             if error.is_not_attached() {
                 self.schedule_resume(now);
             } else if ticket == Ticket::NONE {
@@ -631,6 +636,11 @@ impl ClientSession {
         let held_before = self.tickets.held();
         self.tickets.on_outcome(ticket, outcome, now, &self.lease, effects);
         let was_granted = self.tickets.held() > held_before;
+
+        // A maximum hold time applies until the cluster has confirmed that the lock is gone.
+        if self.tickets.is_empty() && !self.is_past_max_hold() {
+            self.hold_limit = HoldLimit::None;
+        }
 
         // Without automatic renewal, renew once now, so that the lock starts with its full TTL. A
         // lock with a maximum hold time may stop renewing soon, so if it was granted after waiting,
@@ -703,7 +713,7 @@ impl ClientSession {
             renewal,
             self.response_by,
             self.attach_at,
-            idle_since.map(|since| since + self.lease.ttl),
+            idle_since.map(|since| since + self.idle_limit(now)),
             close_at,
             self.exists_until.filter(|&until| is_closing && self.cell.is_none() && until > now.at),
         ];

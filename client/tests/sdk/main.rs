@@ -23,6 +23,7 @@ mod run_blocking;
 #[cfg(unix)]
 mod sigterm;
 mod single_server;
+mod spare_sessions;
 mod spread;
 mod stream_limit;
 mod stub;

@@ -154,7 +154,7 @@ pub(crate) async fn work(
     Ok(())
 }
 
-/// Creates the SDK client for the process `name` on `host`, with all servers as endpoints and a
+/// A builder of the SDK client for the process `name` on `host`, with all servers as endpoints and a
 /// clock that runs at `rate`.
 pub(super) fn sdk_client(
     shared: &Shared,
@@ -163,11 +163,10 @@ pub(super) fn sdk_client(
     rate: f64,
     freezer: Freezer,
     seed: u64,
-) -> Result<Client, Error> {
+) -> raftlock::ClientBuilder {
     sdk_builder(shared.network.clone(), shared.plan.hosts(), host, rate, freezer, seed)
         .owner(name)
         .default_ttl(Duration::from_millis(shared.plan.ttl_ms.start))
-        .lazy()
 }
 
 /// A builder of SDK clients on the simulated network and clock, with `servers` as their endpoints.
@@ -206,7 +205,10 @@ impl Process {
         let rng = fastrand::Rng::with_seed(plan.seed.wrapping_mul(31) ^ (at << 32) ^ incarnation);
         let rate = plan.rates[1][at as usize];
         let seed = plan.seed ^ (at + 1) ^ (incarnation << 40);
-        let client = sdk_client(&shared, host, &name, rate, freezer.clone(), seed)?;
+        // Some holds reach the first limit, and none the second.
+        let limits = [Duration::from_millis(450), Duration::from_secs(600), Duration::MAX];
+        let builder = sdk_client(&shared, host, &name, rate, freezer.clone(), seed);
+        let client = builder.default_max_hold(limits[(seed % 3) as usize]).lazy()?;
         Ok(Process { shared, host, name, freezer, rng, client, rate })
     }
 
@@ -223,7 +225,10 @@ impl Process {
     }
 
     fn some_ttl(&mut self) -> Duration {
-        Duration::from_millis(self.rng.u64(self.shared.plan.ttl_ms.clone()))
+        // Only locks with the same TTL take turns in a session.
+        let ttl_ms = &self.shared.plan.ttl_ms;
+        let is_usual = self.rng.u8(0..4) > 0;
+        Duration::from_millis(if is_usual { ttl_ms.start } else { self.rng.u64(ttl_ms.clone()) })
     }
 
     async fn pause(&mut self, ms: std::ops::Range<u64>) {
@@ -537,6 +542,9 @@ impl Process {
         self.shared.count("guards lost");
         if why == LostReason::Revoked {
             self.shared.count("guards lost to a revocation");
+        }
+        if why == LostReason::MaxHold {
+            self.shared.count("guards lost to their maximum hold time");
         }
         self.say(&format!("lost {names:?}: {why}"));
     }

@@ -77,7 +77,7 @@ impl Probe {
             let load = *self.load.subscribe().wait_for(|load| *load != Load::Idle).await?;
             let name = format!("{PROBE}.{incarnation}");
             let seed = shared.plan.seed ^ 0x0009_60BE ^ (incarnation << 40);
-            let client = sdk_client(&shared, PROBE, &name, 1.0, Freezer::default(), seed)?;
+            let client = sdk_client(&shared, PROBE, &name, 1.0, Freezer::default(), seed).lazy()?;
             let process =
                 ProbeProcess { probe: self.clone(), shared: shared.clone(), name, client };
             let hold = async {
