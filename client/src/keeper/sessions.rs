@@ -1,14 +1,16 @@
 //! A client's sessions and their timers. A client may have thousands of sessions, one per lock with
-//! `auto_renew(false)`, so handling an event must touch only the affected sessions.
+//! `auto_renew(false)` or a maximum hold time, so handling an event must touch only the affected
+//! sessions.
 //!
 //! The client's background thread (the keeper) runs an event loop, and each iteration examines only
 //! the *awake* sessions. A session wakes when it is borrowed mutably, or at its *alarm*: the time
 //! at which it next needs attention. At the end of the iteration, each awake session gets a new
 //! alarm and goes back to sleep.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 
 use super::Slot;
@@ -22,11 +24,26 @@ const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct Sessions {
-    /// Every session, with its alarm.
-    all: BTreeMap<Slot, (ClientSession, Option<Instant>)>,
+    all: FxHashMap<Slot, Entry>,
     alarms: BTreeSet<(Instant, Slot)>,
-    awake: BTreeSet<Slot>,
+    /// In no particular order.
+    awake: Vec<Slot>,
     all_awake_at: Option<Instant>,
+}
+
+struct Entry {
+    session: ClientSession,
+    /// No later than the session needs attention.
+    alarm: Option<Instant>,
+    is_awake: bool,
+}
+
+impl Entry {
+    fn wake(&mut self, slot: Slot, awake: &mut Vec<Slot>) {
+        if !std::mem::replace(&mut self.is_awake, true) {
+            awake.push(slot);
+        }
+    }
 }
 
 impl Sessions {
@@ -38,39 +55,42 @@ impl Sessions {
         self.all.len()
     }
 
+    /// Iterates over all sessions, in no particular order.
     pub(super) fn iter(&self) -> impl Iterator<Item = &ClientSession> {
-        self.all.values().map(|(session, _)| session)
+        self.all.values().map(|entry| &entry.session)
     }
 
     pub(super) fn get(&self, slot: Slot) -> Option<&ClientSession> {
-        self.all.get(&slot).map(|(session, _)| session)
+        self.all.get(&slot).map(|entry| &entry.session)
     }
 
     /// Returns the session and marks it as awake.
     pub(super) fn get_mut(&mut self, slot: Slot) -> Option<&mut ClientSession> {
-        let (session, _) = self.all.get_mut(&slot)?;
-        self.awake.insert(slot);
-        Some(session)
+        let entry = self.all.get_mut(&slot)?;
+        entry.wake(slot, &mut self.awake);
+        Some(&mut entry.session)
     }
 
     /// Iterates over all sessions and marks them as awake.
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut ClientSession> {
         self.wake_all();
-        self.all.values_mut().map(|(session, _)| session)
+        self.all.values_mut().map(|entry| &mut entry.session)
     }
 
     pub(super) fn wake_all(&mut self) {
-        self.awake.extend(self.all.keys());
+        for (slot, entry) in &mut self.all {
+            entry.wake(*slot, &mut self.awake);
+        }
     }
 
     pub(super) fn insert(&mut self, slot: Slot, session: ClientSession) {
-        self.all.insert(slot, (session, None));
-        self.awake.insert(slot);
+        self.all.insert(slot, Entry { session, alarm: None, is_awake: true });
+        self.awake.push(slot);
     }
 
+    /// A removed session's slot stays in `awake` until the end of the iteration.
     pub(super) fn remove(&mut self, slot: Slot) -> Option<ClientSession> {
-        self.awake.remove(&slot);
-        let (session, alarm) = self.all.remove(&slot)?;
+        let Entry { session, alarm, .. } = self.all.remove(&slot)?;
         if let Some(at) = alarm {
             self.alarms.remove(&(at, slot));
         }
@@ -81,36 +101,45 @@ impl Sessions {
     pub(super) fn wake_due(&mut self, now: Now) {
         if self.all_awake_at.is_none_or(|at| now.at >= at + CLOCK_CHECK_INTERVAL) {
             self.all_awake_at = Some(now.at);
-            self.awake.extend(self.all.keys());
+            self.wake_all();
         }
-        let due = self.alarms.iter().take_while(|(at, _)| *at <= now.at);
-        self.awake.extend(due.map(|(_, slot)| *slot));
+
+        for (_, slot) in self.alarms.extract_if(..=(now.at, Slot(u64::MAX)), |_| true) {
+            let entry = self.all.get_mut(&slot).expect("a removed session has no alarm");
+            entry.alarm = None;
+            entry.wake(slot, &mut self.awake);
+        }
     }
 
     /// The sessions that are currently awake, oldest first.
-    pub(super) fn awake(&self) -> Vec<Slot> {
-        self.awake.iter().copied().collect()
+    pub(super) fn awake(&mut self) -> Vec<Slot> {
+        self.awake.retain(|slot| self.all.contains_key(slot));
+        self.awake.sort_unstable();
+        self.awake.clone()
     }
 
     /// Whether any awake session matches the predicate.
     pub(super) fn any_awake(&self, predicate: impl Fn(&ClientSession) -> bool) -> bool {
-        self.awake.iter().any(|slot| predicate(&self.all[slot].0))
+        self.awake.iter().filter_map(|slot| self.get(*slot)).any(predicate)
     }
 
     /// Sets the alarms of all awake sessions and puts them back to sleep. Called at the end of each
     /// loop iteration.
+    ///
+    /// An alarm is never postponed. A busy session would move it with every request, whereas an
+    /// alarm that is too early costs only one more look at the session.
     pub(super) fn put_to_sleep(&mut self, now: Now) {
-        for slot in std::mem::take(&mut self.awake) {
-            let (session, alarm) = self.all.get_mut(&slot).expect("awake sessions exist");
-            let next = session.wakes_at(now);
-            let before = std::mem::replace(alarm, next);
-            if before != next {
-                if let Some(at) = before {
-                    self.alarms.remove(&(at, slot));
+        for slot in self.awake.drain(..) {
+            let Some(entry) = self.all.get_mut(&slot) else { continue };
+            entry.is_awake = false;
+
+            if let Some(next) = entry.session.wakes_at(now)
+                && entry.alarm.is_none_or(|alarm| next < alarm)
+            {
+                if let Some(later) = entry.alarm.replace(next) {
+                    self.alarms.remove(&(later, slot));
                 }
-                if let Some(at) = next {
-                    self.alarms.insert((at, slot));
-                }
+                self.alarms.insert((next, slot));
             }
         }
     }

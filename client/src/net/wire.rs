@@ -19,7 +19,7 @@ use crate::info::{FencingToken, LockContention, Mode, Revocation};
 use crate::schedule::RunStart;
 
 /// The ID that the lock table gave a session.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct SessionId(pub u64);
 
 /// The credential that a client presents to resume a session. It is random, so that other clients
