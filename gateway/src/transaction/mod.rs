@@ -22,7 +22,8 @@ mod update;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use futures_util::future::try_join_all;
+use futures_util::future::{Either, join_all, ready, try_join_all};
+use raftlock_proto::limits::NAMES_MAX;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::admission::Admitted;
@@ -85,10 +86,9 @@ impl Knowledge {
     /// Whether the transaction has only read so far, and one of the Redis clients' leases that it
     /// read may have expired since.
     fn may_be_outdated(&self) -> bool {
-        let mut holds = self.snapshot.values().flatten().filter(|hold| hold.claim.is_some());
         self.kept_after_conflict.is_empty()
             && self.released_tokens.is_empty()
-            && holds.any(|hold| hold.lasts_until <= Instant::now())
+            && self.snapshot.values().flatten().any(may_have_expired)
     }
 
     /// Recomputes the time that the Redis clients' leases have left.
@@ -136,9 +136,11 @@ impl Transaction<'_> {
             return Ok(reply);
         }
 
+        // Only the first plan reads ahead, while the command has a permit for each declared key.
+        let mut expected = names;
         let mut conflicts = 0;
         while conflicts <= CONFLICTS_MAX {
-            let plan = self.read_and_plan(&mut known).await?;
+            let plan = self.read_and_plan(std::mem::take(&mut expected), &mut known).await?;
             if !matches!(plan.changes, Changes::Update(_)) {
                 self.admitted.finish_reading();
             }
@@ -173,15 +175,37 @@ impl Transaction<'_> {
         }
     }
 
-    /// Repeats the dry run, and reads the locks that it asks for, until it completes.
-    async fn read_and_plan(&mut self, known: &mut Knowledge) -> Result<DryRun, Rejection> {
+    /// Repeats the dry run, and reads the locks that it asks for, until it completes. A script asks
+    /// for one lock at a time, so its first read includes all `expected` locks.
+    async fn read_and_plan(
+        &mut self,
+        mut expected: &[String],
+        known: &mut Knowledge,
+    ) -> Result<DryRun, Rejection> {
+        let mut read_ahead = Snapshot::new();
         loop {
-            match self.work.dry_run(known.snapshot.clone()).await {
+            let names = match self.work.dry_run(known.snapshot.clone()).await {
                 Ok(plan) => return Ok(plan),
                 Err(Stop::Rejected(rejection)) => return Err(rejection),
-                Err(Stop::NeedsLocks(names)) => self.read(names, known).await?,
+                Err(Stop::NeedsLocks(names)) => names,
+            };
+
+            let expected = std::mem::take(&mut expected);
+            if expected.len() > names.len() {
+                read_ahead = Box::pin(self.read_ahead(expected)).await;
             }
+            self.read(names, &mut read_ahead, known).await?;
         }
+    }
+
+    /// Reads locks that the script may never use. They stay out of its snapshot until it does, and
+    /// one that cannot be read is omitted.
+    async fn read_ahead(&self, names: &[String]) -> Snapshot {
+        let reads = names.iter().take(NAMES_MAX).map(async |name| {
+            let hold = self.caller.read(name).await.ok()?;
+            Some((name.clone(), hold))
+        });
+        join_all(reads).await.into_iter().flatten().collect()
     }
 
     /// Applies the plan, and returns its reply. Returns `None` if the command must run again.
@@ -207,7 +231,12 @@ impl Transaction<'_> {
 
     /// Adds the locks to the snapshot. Omits a lock that an abandoned acquire may have taken since
     /// the read, so that the next dry run asks for it again.
-    async fn read(&mut self, names: Vec<String>, known: &mut Knowledge) -> Result<(), Rejection> {
+    async fn read(
+        &mut self,
+        names: Vec<String>,
+        read_ahead: &mut Snapshot,
+        known: &mut Knowledge,
+    ) -> Result<(), Rejection> {
         check_key_count(known.snapshot.len() + names.len())?;
         self.lock_order.join_queues(&names);
 
@@ -215,9 +244,16 @@ impl Transaction<'_> {
             self.work.record_key_use(KeyUse::Undeclared);
             self.pipeline_slot.widen_scope(&names)?;
             with_deadline(self.caller.deadline, self.wait_for_earlier_replies()).await?;
+            read_ahead.clear();
         }
 
-        let holds = try_join_all(names.iter().map(|name| self.caller.read(name))).await?;
+        let reads = names.iter().map(|name| match read_ahead.remove(name) {
+            Some(hold) if !hold.as_ref().is_some_and(may_have_expired) => {
+                Either::Left(ready(Ok(hold)))
+            }
+            _ => Either::Right(self.caller.read(name)),
+        });
+        let holds = try_join_all(reads).await?;
         for (name, hold) in names.into_iter().zip(holds) {
             let wait = self.lock_order.wait_for_abandoned_acquires(&name, hold.as_ref());
             let is_current = with_deadline(self.caller.deadline, wait).await?;
@@ -309,6 +345,11 @@ impl Transaction<'_> {
         }
         !has_shown_lease
     }
+}
+
+/// Whether the hold is a Redis client's, and its lease may have expired since it was read.
+fn may_have_expired(hold: &Hold) -> bool {
+    hold.claim.is_some() && hold.lasts_until <= Instant::now()
 }
 
 /// Bounds a wait for earlier commands.

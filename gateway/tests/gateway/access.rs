@@ -336,3 +336,14 @@ async fn concurrent_commands_keep_their_own_credentials_and_replies() {
         assert_starts(&redis.reply().await, expected);
     }
 }
+
+#[tokio::test]
+async fn a_script_may_declare_a_key_that_it_cannot_read_if_it_never_uses_it() {
+    let (cluster, _directory) = with_acl("[anonymous]\nlock = [\"mine/*\"]\n").await;
+    let mut redis = Redis::connect(&start(settings(&cluster)).await).await;
+    redis.check("SET mine/a me NX EX 600 => OK").await;
+
+    let script = "return redis.call('exists', KEYS[tonumber(ARGV[1])])";
+    assert_eq!(redis.eval(script, "2 mine/a theirs/b 1").await, "1");
+    assert_starts(&redis.eval(script, "2 mine/a theirs/b 2").await, "-NOPERM");
+}

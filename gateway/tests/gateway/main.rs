@@ -8,5 +8,6 @@ mod commands;
 mod input;
 mod packet_loss;
 mod pipelines;
+mod round_trips;
 mod scripts;
 mod servers;
