@@ -3,6 +3,7 @@
 
 mod bad_links;
 mod batching;
+mod busy_clients;
 mod compaction;
 mod copies;
 mod corruption;
