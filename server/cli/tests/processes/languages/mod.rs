@@ -17,6 +17,7 @@ mod jobs;
 mod leader;
 mod loggers;
 mod losses;
+mod max_hold;
 mod proxies;
 mod recovery;
 mod schedulers;
