@@ -7,10 +7,11 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
-from comparison import catalog, clusters, loads, page, paired, record, regressions, targets
+from comparison import catalog, clusters, loads, page, paired, record, regressions, rounds, targets
 from comparison.builds import Version
 from comparison.features import report
 from comparison.processes import ROOT, Failure
+from comparison.ratios import Ratio
 
 LOCKS_NOTHING = """
 import sys, time
@@ -74,6 +75,18 @@ class Compare(unittest.TestCase):
         for side, gain in ((ours, 1.05), (control, 1)):
             _, low, high = paired.ratio(paired.rate, side, theirs)
             self.assertTrue(gain - 0.03 < low < gain < high < gain + 0.03, (low, gain, high))
+
+    def test_a_published_ratio_comes_from_paired_turns_and_is_level_if_its_interval_includes_1(self):
+        # The medians of the two systems, 110 and 100, would suggest a lead.
+        rates = [(200, 210), (190, 200), (110, 100), (60, 65), (50, 55)]
+        rows = [[{"system": system, "cell": "", "figures": {"value": rate}} for system, rate in zip("ab", each, strict=True)] for each in rates]
+        ratio = page.lead(record.Medians({"rounds": rows}), "a", "b", "")
+        self.assertEqual((ratio.median, ratio.verdict()), (0.95, "**level** (0.91 to 1.1)"))
+        self.assertEqual(Ratio.of(range(2, 22)).verdict(), "**12×** (7.0 to 16)")
+
+    def test_a_round_with_a_slow_floor_counts_as_disturbed(self):
+        rows = [[{"system": "floor", "cell": "pairs:1", "figures": {"value": rate}}] for rate in (1660, 1857, 1675, 1199, 1540)]
+        self.assertEqual(rounds.disturbed([*rows, []]), [3])
 
     def test_the_warm_up_ends_after_enough_pairs_or_at_its_time_limit(self):
         for pairs_per_run, runs in ((400, 3), (1, loads.WARM_SECS_MAX - 1)):

@@ -9,6 +9,7 @@ from .features import report
 from .loads import SETTLE_PAIRS, SETTLE_PAIRS_PER_CALLER, WARM_PAIRS, WARM_SECS_MAX
 from .markdown import rounded, table
 from .processes import ROOT, Failure
+from .ratios import Ratio
 from .record import Medians
 from .systems import BUSY, FEW, FOLLOWER, HOT, LISTED, MANY, ONE
 
@@ -73,8 +74,7 @@ def overview(results: Medians) -> str:
     """The README's section."""
 
     def against(client: str, rival: str, cell: str) -> str:
-        ours, theirs = results.get(client, cell), results.get(rival, cell)
-        return f"{rounded(ours)} vs. {rounded(theirs)} (**{rounded(ours / theirs)}×**)"
+        return f"{rounded(results.get(client, cell))}: {lead(results, client, rival, cell).verdict()}"
 
     rows = [
         [CLIENTS[client], LIBRARIES[RIVALS[client][0]][0], *(against(client, RIVALS[client][0], cell) for cell in SHARED)]
@@ -82,7 +82,8 @@ def overview(results: Medians) -> str:
     ]
     latency, failover = (rounded(results.get("workloads", cell) / 1000) for cell in ("latency:1", "failover:5"))
     return f"""\
-Acquire/release pairs per second, on three servers that fsync each change and share {results.comparison["machine"].split(" (")[0]} with the callers:
+Acquire/release pairs per second, on three servers that fsync each change and share {results.comparison["machine"].split(" (")[0]} with the callers.
+Each ratio to the other library is the median of paired turns, with its interval:
 
 {table(["Language", "Other library", *(COLUMNS[cell] for cell in SHARED)], rows)}
 
@@ -90,6 +91,10 @@ Acquire/release pairs per second, on three servers that fsync each change and sh
 A pair takes {latency} ms. Grants pause for {failover} ms if the leader is killed, and for [up to 2 s](docs/operations/networking.md#failover) if its machine is lost.
 The [full results](benches/RESULTS.md) have the method, Python, Redis and every feature. To measure your own machine, run `cargo bench`.
 """
+
+
+def lead(results: Medians, client: str, rival: str, cell: str) -> Ratio:
+    return Ratio.of(results.ratios((client, cell), (rival, cell)))
 
 
 def library_table(results: Medians) -> str:
@@ -108,7 +113,7 @@ def library_table(results: Medians) -> str:
 
 def follower_table(results: Medians) -> str:
     def row(title: str, system: str, addresses: str, cells: Sequence[str]) -> list[str]:
-        figures = (f"{result(results, system, cell)}, **{share(results, system, cell):.2f}×**" for cell in reversed(cells))
+        figures = (f"{result(results, system, cell)}, {share(results, system, cell)}" for cell in reversed(cells))
         return [title, addresses, *figures]
 
     rows = []
@@ -119,9 +124,9 @@ def follower_table(results: Medians) -> str:
     return table(["Library", "Addresses", COLUMNS[ONE], COLUMNS[BUSY]], rows)
 
 
-def share(results: Medians, system: str, cell: str) -> float:
+def share(results: Medians, system: str, cell: str) -> Ratio:
     """The ratio to the same library with as many callers on the leader."""
-    return results.get(system, cell) / results.get(system, f"pairs:{cell.split(':')[1]}")
+    return Ratio.of(results.ratios((system, cell), (system, f"pairs:{cell.split(':')[1]}")))
 
 
 def operations_table(results: Medians) -> str:
@@ -173,7 +178,8 @@ benches/compare features                    # reproduce the tables of features
 ```
 
 A **pair** is one acquire followed by one confirmed release. Each result below is a median, followed by the range of all rounds.
-Where two ranges overlap, the difference may be noise. The machine's speed drifts, so compare results only within one run.
+Where two ranges overlap, the difference may be noise. The machine's speed drifts, so compare results only within one run. A ratio is
+the median of the ratios of adjacent turns, followed by its confidence interval (at least 93%). Where that includes 1, the two are level.
 
 ## Lock libraries
 
@@ -197,7 +203,7 @@ same library on the leader.
   [recommended endpoints](../docs/operations/kubernetes.md#endpoints) also list the pods, so clients can move.
 - **etcd's client** does not stay on one server. It sends its calls to all three in turn, so two in three go through a follower.
 - **Curator** keeps its session on the server that it connected to.
-- **Rust and Python** are not in the table. They look for the leader only on their first stream, so they can use a follower after an election.
+- **Rust and Python** are not in the table. They move to the leader when they first connect, and again once they are busy.
 
 ## Servers
 
@@ -227,7 +233,7 @@ that the interface lacks the feature, or that the benchmark does not measure it 
 - **The gateway acquires one key at a time,** in name order. With concurrent acquires, two scripts could each get a key that the other needs.
 - **`once` and `--lock-delay` wait 10 ms** after the command has exited, in case a service manager has signaled both processes.
 - **Go, JavaScript and Java learn of a revocation at their next renewal.**
-- **In Rust and Python,** a lock without automatic renewal or with a maximum hold time opens and closes its own session.
+- **In Rust and Python,** a lock without automatic renewal opens and closes its own session. On the measured commit, so did one with a maximum hold time.
 
 The command line, beside etcd's on the same machine. Each operation includes the start of a process, except for handovers and watches:
 
@@ -305,11 +311,11 @@ def standing(results: Medians) -> str:
 
 
 def faster_libraries(results: Medians) -> str:
-    """Names the libraries whose median is above that of RaftLock's client in the same language."""
+    """Names the libraries that are faster than RaftLock's client in the same language, by the median of paired turns."""
     leads = []
     for cell in SHARED:
         measured = [(client, rival) for client, rivals in RIVALS.items() for rival in rivals if results.values(rival, cell)]
-        if ahead := [LIBRARIES[rival][0] for client, rival in measured if results.get(rival, cell) > results.get(client, cell)]:
+        if ahead := [LIBRARIES[rival][0] for client, rival in measured if lead(results, client, rival, cell).median < 1]:
             leads.append(f"**With {COLUMNS[cell].lower()}, {subject(ahead)} faster than RaftLock.**")
     return " ".join(leads) or "None of these libraries is faster than RaftLock."
 

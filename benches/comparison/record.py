@@ -50,6 +50,11 @@ class Medians:
         """Their median."""
         return statistics.median(self.values(system, cell, figure))
 
+    def ratios(self, ours: tuple[str, str], theirs: tuple[str, str]) -> list[float]:
+        """The ratio of two results in each round that has both. Each is a system and a cell."""
+        rounds = ({(row["system"], row["cell"]): row["figures"]["value"] for row in rows if "figures" in row} for rows in self.comparison["rounds"])
+        return [values[ours] / values[theirs] for values in rounds if ours in values and theirs in values]
+
     def failures(self) -> list[str]:
         """One line for each cell with a failed run."""
         errors = {(row["system"], row["cell"]): row["error"] for row in self.rows if "error" in row}

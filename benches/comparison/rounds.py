@@ -1,6 +1,7 @@
 """Measures the systems in turn. A failed measurement becomes a row with an error, and the other measurements continue."""
 
 import contextlib
+import statistics
 from collections.abc import Callable, Iterator
 from functools import partial
 
@@ -10,6 +11,8 @@ from .record import Comparison, Row, occasion
 from .systems import Load, System
 
 PAIRS_PER_CALLER_MIN = 10
+#: A round is repeated once if the floor had less than this share of its median rate.
+FLOOR_SHARE_MIN = 0.8
 
 
 def run(systems: list[System], rounds: int, seconds: float, versions: dict[str, str]) -> Comparison:
@@ -19,13 +22,28 @@ def run(systems: list[System], rounds: int, seconds: float, versions: dict[str, 
             stack.enter_context(system.kept)
         for system in systems:
             prepare(system)
-        measured = []
-        for number in range(rounds):
+
+        def measure(number: int) -> list[Row]:
             log(f"round {number + 1} of {rounds}")
             # Alternating directions cancel a steady drift in the machine's speed.
             order = systems[:: -1 if number % 2 else 1]
-            measured.append([row for system in order for row in turn(system, seconds)])
+            return [row for system in order for row in turn(system, seconds)]
+
+        measured = [measure(number) for number in range(rounds)]
+        for number in disturbed(measured):
+            log("the floor was disturbed, so this round is repeated")
+            measured[number] = measure(number)
     return {**began, "secs": seconds, "versions": versions, "rounds": measured}
+
+
+def disturbed(rounds: list[list[Row]]) -> list[int]:
+    """The rounds in which the floor, whose code never changes, was much slower than usual."""
+    floors = [{row["cell"]: row["figures"]["value"] for row in rows if row["system"] == "floor" and "figures" in row} for rows in rounds]
+
+    def usual(cell: str) -> float:
+        return statistics.median(floor[cell] for floor in floors if cell in floor)
+
+    return [number for number, floor in enumerate(floors) if any(rate < FLOOR_SHARE_MIN * usual(cell) for cell, rate in floor.items())]
 
 
 def prepare(system: System) -> None:
