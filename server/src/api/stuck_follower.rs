@@ -14,7 +14,7 @@ use crate::raft::RaftHandle;
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a follower that is behind may apply nothing, unless `--election-max` is longer. A false
-/// alarm only makes the watches reopen, because it moves no session.
+/// alarm only reopens watches, and moves no session.
 const STUCK_LIMIT_MIN: Duration = Duration::from_secs(1);
 
 /// Without a read index, the watches end once the leader has been silent for this many election

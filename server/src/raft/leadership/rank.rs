@@ -26,8 +26,8 @@ const STALLED_FOR: Duration = Duration::from_secs(60);
 /// transfer and no warning.
 const STARVED_SECONDS: u32 = 3;
 
-/// For how long a starved leader that has transferred leadership makes no second such transfer, and
-/// advises against itself as a successor. It is long, because the load may starve whichever server
+/// After a starved leader has transferred leadership, how long it waits before doing so again, and
+/// reports itself as a poor successor. It is long, because the load may starve whichever server
 /// leads, and each transfer interrupts the service.
 pub const WAS_STARVED_FOR: Duration = Duration::from_mins(10);
 
@@ -116,7 +116,7 @@ pub struct Ranks {
     stopping: AtomicBool,
     lacks_quorum: AtomicBool,
     cannot_forward: AtomicBool,
-    /// In how many consecutive seconds this server has been kept off the CPU.
+    /// For how many consecutive seconds this server has been kept off the CPU.
     starved_seconds: AtomicU32,
     /// When this server last gave up leadership because it was starved.
     left_starved_at: Mutex<Option<Instant>>,
@@ -204,7 +204,7 @@ impl Ranks {
         *lock(&self.left_starved_at) = Some(Instant::now());
     }
 
-    /// Whether this server has done so within [`WAS_STARVED_FOR`].
+    /// Whether starvation made this server give up leadership within [`WAS_STARVED_FOR`].
     pub fn was_starved(&self) -> bool {
         lock(&self.left_starved_at).is_some_and(|at| at.elapsed() < WAS_STARVED_FOR)
     }

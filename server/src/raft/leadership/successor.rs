@@ -24,7 +24,7 @@ pub struct Candidate {
     pub is_connected: bool,
 }
 
-/// What speaks against a candidate as the leader, in order of weight. Less is better.
+/// A candidate's drawbacks as a leader, most serious first. Lower is better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Drawbacks {
     /// The rank, if it shows a problem with the member's disk or data.
@@ -34,7 +34,7 @@ pub struct Drawbacks {
     is_last_resort: bool,
     /// Its load would probably starve it again.
     was_starved: bool,
-    /// This weighs least, because a healthy server also reports it for a second after it starts.
+    /// This matters least, because a healthy server also reports it for a second after it starts.
     cannot_lead: bool,
 }
 
