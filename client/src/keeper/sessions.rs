@@ -33,7 +33,7 @@ pub(super) struct Sessions {
 
 struct Entry {
     session: ClientSession,
-    /// No later than the session needs attention.
+    /// When to wake the session. May be early, but never late.
     alarm: Option<Instant>,
     is_awake: bool,
 }
@@ -127,7 +127,7 @@ impl Sessions {
     /// loop iteration.
     ///
     /// An alarm is never postponed. A busy session would move it with every request, whereas an
-    /// alarm that is too early costs only one more look at the session.
+    /// alarm that is too early costs only a spurious wakeup.
     pub(super) fn put_to_sleep(&mut self, now: Now) {
         for slot in self.awake.drain(..) {
             let Some(entry) = self.all.get_mut(&slot) else { continue };

@@ -1,5 +1,5 @@
-//! The *spare* sessions: private sessions whose lock is gone, and which the next lock with a
-//! maximum hold time can take. That saves the lock an open and a close.
+//! *Spare* sessions: private sessions that no longer hold a lock. The next lock with a maximum hold
+//! time reuses one, which saves an open and a close.
 
 use std::collections::BTreeMap;
 
@@ -29,8 +29,8 @@ impl SpareSessions {
         self.0.extract_if(matching, |_, _| true).next().map(|((_, slot), _)| slot)
     }
 
-    /// If many sessions are spare, takes the one that has been for longest. An application that
-    /// computes each TTL reuses none of them.
+    /// If too many sessions are spare, takes the one that has been idle longest. An application that
+    /// computes each TTL never reuses them.
     pub(super) fn take_surplus(&mut self) -> Option<Slot> {
         if self.0.len() < IDLE_MAX {
             return None;

@@ -52,8 +52,8 @@ struct State {
 }
 
 impl State {
-    /// Whether a new connection could reach a server that the watch has not tried. A connection that
-    /// has no stream for the watch does not count, because the watch never gets there.
+    /// Whether a new connection could reach a server that the watch has not tried. Connections
+    /// without a free stream do not count, because the watch cannot use them.
     fn may_try_other_server(&self) -> bool {
         let with_room = || {
             self.connections.iter().filter(|one| one.accepts(CallKind::Watch { has_opened: true }))

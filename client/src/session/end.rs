@@ -15,8 +15,8 @@ use crate::session::tickets::CallId;
 /// to one TTL after the cluster recovers.
 pub(super) const LEFT_BEHIND_LIMIT: Duration = Duration::from_secs(60 * 60);
 
-/// How long a private session waits for another lock. This bounds the sessions that a burst leaves
-/// behind. A limit on their number would instead slow down a client with more callers than that.
+/// How long an idle private session stays open for reuse. Capping their number instead would slow
+/// down a client with more callers than the cap.
 const SPARE_LIMIT: Duration = Duration::from_secs(1);
 
 /// The maximum hold time of the session's only lock.
@@ -162,11 +162,11 @@ impl ClientSession {
         LeaseTerms { ttl: self.lease.ttl, lock_delay: self.lease.lock_delay }
     }
 
-    /// Whether another lock with a maximum hold time may have this session to itself.
+    /// Whether the next lock with a maximum hold time can reuse this session.
     pub(crate) fn is_spare(&self, now: Now) -> bool {
         let is_empty = self.tickets.is_empty() && self.extends.is_empty();
-        // A formerly shared session has a changed TTL too.
-        let is_as_opened = !self.must_send_ttl && !self.had_final_error;
+        // This also excludes formerly shared sessions, whose TTL has changed.
+        let is_as_opened = !self.must_send_ttl && !self.had_rejection;
         self.kind == LeaseUse::Private
             && is_empty
             && is_as_opened

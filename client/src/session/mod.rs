@@ -79,9 +79,8 @@ pub(crate) enum LeaseUse {
     /// One lock with `auto_renew(false)`. The lease is renewed only while waiting, once after the
     /// grant, and on `extend`.
     Manual,
-    /// The lease is renewed automatically. For one lock at a time with a maximum hold time, until
-    /// such a limit is reached. Also for a formerly shared session, which takes no further locks
-    /// after `extend` has raised its TTL.
+    /// One lock at a time, whose lease is renewed automatically until its maximum hold time. Also a
+    /// formerly shared session, which takes no further locks after `extend` has raised its TTL.
     Private,
 }
 
@@ -124,9 +123,9 @@ pub(crate) struct ClientSession {
     /// When to retry a rejected close.
     close_at: Option<Instant>,
     hold_limit: HoldLimit,
-    /// Whether a request got a final error. The client gives up on a release after two of those, so
-    /// the cluster may have a lock that only closing the session frees.
-    had_final_error: bool,
+    /// Whether a request got an error that is not transient. The client gives up on a release after
+    /// two of those, so the cluster may have a lock that only closing the session frees.
+    had_rejection: bool,
     /// Why the cluster last rejected a renewal or a resume, unless it has renewed the lease since.
     pub rejection: Option<OpError>,
 }
@@ -173,7 +172,7 @@ impl ClientSession {
             closing: CloseState::No,
             close_at: None,
             hold_limit: HoldLimit::None,
-            had_final_error: false,
+            had_rejection: false,
             rejection: None,
         }
     }
@@ -620,7 +619,7 @@ impl ClientSession {
         effects: &mut Effects,
     ) {
         if let TicketResponse::Error(error) = &outcome {
-            self.had_final_error |= !error.is_transient();
+            self.had_rejection |= !error.is_transient();
             if error.is_not_attached() {
                 self.schedule_resume(now);
             } else if ticket == Ticket::NONE {

@@ -16,7 +16,7 @@ const BUSY_WINDOW: Duration = Duration::from_secs(15);
 /// A busy client moves at a random time within this period, so that a fleet does not move at once.
 const SPREAD: Duration = Duration::from_secs(5);
 
-/// How long a client does not move to a server that has failed, or that it has already tried.
+/// How long a client avoids a server that has failed or that it has already tried.
 /// Otherwise a bad link to the leader would make it flap.
 const AVOID_FOR: Duration = Duration::from_secs(25);
 
@@ -25,7 +25,7 @@ pub(super) struct LeaderMove {
     /// The leader, if the current server is a follower and the leader is one of the endpoints.
     leader: Option<ConnectTarget>,
     phase: Phase,
-    /// The server that was last tried or has last failed, and until when it is avoided.
+    /// The server that was most recently tried or failed, and when to stop avoiding it.
     avoided: Option<(ConnectTarget, Instant)>,
 }
 
