@@ -40,6 +40,8 @@ class Cluster:
         #: Where the servers listen, if not on their own addresses.
         self.listen_host: str | None = None
         self.fsync_delay_ms = 0
+        #: The servers' additional environment variables, as `NAME=VALUE`.
+        self.variables: list[str] = []
         self.last_resort: Host | None = None
         self.certificates: Path | None = None
         self._endpoints = {host: Endpoint(host.ip, CLIENT_PORT) for host in self.hosts}
@@ -89,7 +91,7 @@ class Cluster:
             "voters": size,
         }
         security = f"--tls={self.certificates / address.strip('[]')}" if self.certificates else "--insecure"
-        options, wrap = [security, *(f"--{flag}={value}" for flag, value in flags.items())], host.wrap
+        options, wrap = [security, *(f"--{flag}={value}" for flag, value in flags.items())], [*host.wrap, "env", *self.variables]
         if host == self.last_resort:
             options.append("--last-resort-leader")
         if self.fsync_delay_ms:
