@@ -79,7 +79,9 @@ class Compare(unittest.TestCase):
     def test_a_published_ratio_comes_from_paired_turns_and_is_level_if_its_interval_includes_1(self):
         # The medians of the two systems, 110 and 100, would suggest a lead.
         rates = [(200, 210), (190, 200), (110, 100), (60, 65), (50, 55)]
-        rows = [[{"system": system, "cell": "", "figures": {"value": rate}} for system, rate in zip("ab", each, strict=True)] for each in rates]
+        rows = [
+            [{"system": system, "cell": "", "figures": {"value": rate}} for system, rate in zip("ab", each, strict=True)] for each in rates
+        ]
         ratio = page.lead(record.Medians({"rounds": rows}), "a", "b", "")
         self.assertEqual((ratio.median, ratio.verdict()), (0.95, "**level** (0.91 to 1.1)"))
         self.assertEqual(Ratio.of(range(2, 22)).verdict(), "**12×** (7.0 to 16)")

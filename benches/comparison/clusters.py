@@ -112,8 +112,11 @@ class RaftLock(Cluster):
             self.spawn(self.program, "serve", *flags, *self.server_flags, "--bootstrap-expect=3", "--ballast=0", env=self.environment)
         wait_for("RaftLock to be ready", lambda: all(self.status(port).get("ready") for port in self.ports))
 
+    def connect(self, port: int) -> http.client.HTTPConnection:
+        return http.client.HTTPConnection(HOST, port, timeout=PROBE_SECS_MAX)
+
     def status(self, port: int) -> Any:
-        with contextlib.closing(http.client.HTTPConnection(HOST, port, timeout=PROBE_SECS_MAX)) as connection:
+        with contextlib.closing(self.connect(port)) as connection:
             return call(connection, "Admin/Status", {})
 
     def leader(self) -> int:

@@ -83,7 +83,7 @@ def overview(results: Medians) -> str:
     latency, failover = (rounded(results.get("workloads", cell) / 1000) for cell in ("latency:1", "failover:5"))
     return f"""\
 Acquire/release pairs per second, on three servers that fsync each change and share {results.comparison["machine"].split(" (")[0]} with the callers.
-Each ratio to the other library is the median of paired turns, with its interval:
+Each ratio is the median over back-to-back runs of the two libraries, with its confidence interval. "Level" means that the interval includes 1:
 
 {table(["Language", "Other library", *(COLUMNS[cell] for cell in SHARED)], rows)}
 

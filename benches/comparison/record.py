@@ -52,7 +52,10 @@ class Medians:
 
     def ratios(self, ours: tuple[str, str], theirs: tuple[str, str]) -> list[float]:
         """The ratio of two results in each round that has both. Each is a system and a cell."""
-        rounds = ({(row["system"], row["cell"]): row["figures"]["value"] for row in rows if "figures" in row} for rows in self.comparison["rounds"])
+        rounds = (
+            {(row["system"], row["cell"]): row["figures"]["value"] for row in rows if "figures" in row}
+            for rows in self.comparison["rounds"]
+        )
         return [values[ours] / values[theirs] for values in rounds if ours in values and theirs in values]
 
     def failures(self) -> list[str]:

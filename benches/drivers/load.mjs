@@ -4,6 +4,9 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 const { Client } = await import(`${process.argv[2]}/client/javascript/src/index.js`);
 
+const { LOAD_MAX_HOLD_SECS } = process.env;
+const options = LOAD_MAX_HOLD_SECS ? { maxHold: LOAD_MAX_HOLD_SECS * 1000 } : {};
+
 const concurrently = (count, work) => Promise.all(Array.from({ length: count }, (_, number) => work(number)));
 
 async function pairs(client, workload, callers, ms) {
@@ -41,7 +44,7 @@ const kept = new Map();
 async function serve(workload, count, ms, endpoints) {
   if (workload === "kept") {
     const key = `${count} ${endpoints}`;
-    if (!kept.has(key)) kept.set(key, new Client(endpoints));
+    if (!kept.has(key)) kept.set(key, new Client(endpoints, options));
     return run(kept.get(key), "pairs", count, ms);
   }
   if (workload === "close") {
@@ -49,7 +52,7 @@ async function serve(workload, count, ms, endpoints) {
     kept.clear();
     return "0 0";
   }
-  const client = new Client(endpoints);
+  const client = new Client(endpoints, options);
   const result = await run(client, workload, count, ms);
   await client.close();
   return result;

@@ -1,6 +1,7 @@
 """Load through a Python lock library: `load.py threads|asyncio|kazoo|pottery`. README.md describes the commands."""
 
 import asyncio
+import os
 import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -27,11 +28,12 @@ def connect(library: str, endpoints: str, names: list[str], stack: ExitStack) ->
         return cache(lambda caller: redlock(key=names[caller], masters=masters, auto_release_time=30))
     import raftlock
 
-    client = stack.enter_context(raftlock.Client(endpoints))
+    max_hold = float(os.environ.get("LOAD_MAX_HOLD_SECS", "inf"))
+    client = stack.enter_context(raftlock.Client(endpoints, default_max_hold=max_hold))
     return lambda caller: client.lock(names[caller])
 
 
-def with_threads(library: str, workload: str, endpoints: str, names: list[str], seconds: float) -> tuple[int, float]:
+def with_threads(lock: Locks, workload: str, names: list[str], seconds: float) -> tuple[int, float]:
     def caller(number: int, deadline: float) -> int:
         done = 0
         # Even a late thread completes a pair, so that the lead-in sets up every lock.
@@ -43,8 +45,7 @@ def with_threads(library: str, workload: str, endpoints: str, names: list[str], 
     def pairs(seconds: float) -> int:
         return sum(threads.map(caller, range(len(names)), [monotonic() + seconds] * len(names)))
 
-    with ExitStack() as stack, ThreadPoolExecutor(len(names)) as threads:
-        lock = connect(library, endpoints, names, stack)
+    with ThreadPoolExecutor(len(names)) as threads:
         if workload == "block":
             with lock(0):
                 print("start", flush=True)
@@ -83,10 +84,24 @@ async def with_asyncio(workload: str, endpoint: str, names: list[str], seconds: 
 
 
 def main() -> None:
+    library, kept_clients = sys.argv[1], ExitStack()
+    kept: dict[tuple[str, str], Locks] = {}
     for workload, count, seconds, endpoints in map(str.split, sys.stdin):
-        names = [f"bench-{caller}" if workload == "pairs" else "bench-hot" for caller in range(int(count))]
-        command = workload, endpoints, names, float(seconds)
-        print(*(asyncio.run(with_asyncio(*command)) if sys.argv[1] == "asyncio" else with_threads(sys.argv[1], *command)), flush=True)
+        names = [f"bench-{caller}" if workload in ("pairs", "kept") else "bench-hot" for caller in range(int(count))]
+        if workload == "close":
+            kept_clients.close()
+            kept.clear()
+            result = 0, 0.0
+        elif workload == "kept":
+            if (count, endpoints) not in kept:
+                kept[count, endpoints] = connect(library, endpoints, names, kept_clients)
+            result = with_threads(kept[count, endpoints], workload, names, float(seconds))
+        elif library == "asyncio":
+            result = asyncio.run(with_asyncio(workload, endpoints, names, float(seconds)))
+        else:
+            with ExitStack() as stack:
+                result = with_threads(connect(library, endpoints, names, stack), workload, names, float(seconds))
+        print(*result, flush=True)
 
 
 if __name__ == "__main__":

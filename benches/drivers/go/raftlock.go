@@ -3,13 +3,18 @@
 package main
 
 import (
+	"cmp"
 	"context"
+	"os"
+	"time"
 
 	"raftlock"
 )
 
 func connect(endpoints string) (newMutex func(name string) mutex, disconnect func()) {
-	client, err := raftlock.New(raftlock.Config{Endpoints: endpoints})
+	maxHold, err := time.ParseDuration(cmp.Or(os.Getenv("LOAD_MAX_HOLD_SECS"), "0") + "s")
+	must(err)
+	client, err := raftlock.New(raftlock.Config{Endpoints: endpoints, MaxHold: maxHold})
 	must(err)
 	return func(name string) mutex {
 		return func(work func()) {

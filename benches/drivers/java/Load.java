@@ -20,7 +20,10 @@ public class Load extends Loop {
 
     @Override
     AutoCloseable connect(String endpoints) {
-        client = RaftLock.create(endpoints);
+        var builder = RaftLock.builder().environment(System.getenv()).endpoints(endpoints);
+        var maxHold = System.getenv("LOAD_MAX_HOLD_SECS");
+        if (maxHold != null) builder.defaultMaxHold(Duration.ofSeconds(Long.parseLong(maxHold)));
+        client = builder.build();
         return client;
     }
 

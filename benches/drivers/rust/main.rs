@@ -2,6 +2,9 @@
 //! `load raftlock|raftlock-drop|etcd-client|zookeeper-client|rslock`.
 //! ../README.md describes the commands.
 
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::env;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -29,8 +32,8 @@ enum Library {
 impl Library {
     async fn connect(name: &str, endpoint: &str) -> Result<Library> {
         Ok(match name {
-            "raftlock" => Library::RaftLock(raftlock::Client::connect(endpoint).await?),
-            "raftlock-drop" => Library::RaftLockDrop(raftlock::Client::connect(endpoint).await?),
+            "raftlock" => Library::RaftLock(connect_raftlock(endpoint).await?),
+            "raftlock-drop" => Library::RaftLockDrop(connect_raftlock(endpoint).await?),
             "etcd-client" => Library::Etcd {
                 client: etcd_client::Client::connect([endpoint], None).await?.into(),
                 lease: 0,
@@ -44,6 +47,12 @@ impl Library {
             }
             _ => bail!("unknown library: {name}"),
         })
+    }
+
+    async fn close(self) {
+        if let Library::RaftLock(client) | Library::RaftLockDrop(client) = self {
+            client.close().await;
+        }
     }
 
     async fn for_new_caller(&self) -> Result<Library> {
@@ -96,21 +105,50 @@ impl Library {
     }
 }
 
+async fn connect_raftlock(endpoints: &str) -> Result<raftlock::Client> {
+    let mut builder = raftlock::Client::builder().endpoints(endpoints);
+    if let Ok(directory) = env::var("RAFTLOCK_TLS") {
+        builder = builder.tls(directory);
+    }
+    if let Ok(seconds) = env::var("LOAD_MAX_HOLD_SECS") {
+        builder = builder.default_max_hold(Duration::from_secs(seconds.parse()?));
+    }
+    Ok(builder.connect().await?)
+}
+
 #[tokio::main]
 async fn main() -> Result<()> {
-    let name = std::env::args().nth(1).context("the library's name is missing")?;
+    let name = env::args().nth(1).context("the library's name is missing")?;
+    let mut kept: HashMap<(usize, String), Library> = HashMap::new();
     for line in std::io::stdin().lines() {
         let line = line?;
         let [workload, count, seconds, endpoint] = line.split(' ').collect::<Vec<_>>()[..] else {
             bail!("invalid command: {line}")
         };
-        let library = Library::connect(&name, endpoint).await?;
-        let (done, took) =
-            run(&library, workload, count.parse()?, Duration::from_secs_f64(seconds.parse()?))
-                .await?;
-        if let Library::RaftLock(client) | Library::RaftLockDrop(client) = library {
-            client.close().await;
-        }
+        let count = count.parse()?;
+        let time = Duration::from_secs_f64(seconds.parse()?);
+
+        let (done, took) = match workload {
+            "kept" => {
+                let library = match kept.entry((count, endpoint.to_owned())) {
+                    Entry::Occupied(entry) => entry.into_mut(),
+                    Entry::Vacant(entry) => entry.insert(Library::connect(&name, endpoint).await?),
+                };
+                run(library, "pairs", count, time).await?
+            }
+            "close" => {
+                for (_, library) in kept.drain() {
+                    library.close().await;
+                }
+                (0, Duration::ZERO)
+            }
+            _ => {
+                let library = Library::connect(&name, endpoint).await?;
+                let result = run(&library, workload, count, time).await?;
+                library.close().await;
+                result
+            }
+        };
         println!("{done} {}", took.as_secs_f64());
     }
     Ok(())
