@@ -14,7 +14,7 @@ use crate::rpc::calls;
 /// Transfer leadership to another voter.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Name or ID of the new leader. Default: the most up-to-date voter.
+    /// Name or ID of the new leader. Default: the most suitable voter.
     member: Option<String>,
 }
 
