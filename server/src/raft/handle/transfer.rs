@@ -26,6 +26,10 @@ const RECONNECT_LIMIT: Duration = Duration::from_secs(1);
 /// How often a stopping leader checks its connections.
 const CHECK_CONNECTIONS_EVERY: Duration = Duration::from_millis(50);
 
+/// For a starved leader, a voter counts as alive for this many election timeouts. That is as long as
+/// the leader keeps serving without a response from a quorum.
+const STARVED_SILENCE_ELECTIONS: u32 = 3;
+
 /// The result of a leadership transfer, as far as this server knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TransferOutcome {
@@ -231,8 +235,10 @@ impl RaftHandle {
 
         // The limit must be generous. `silence` counts from when the last acknowledged heartbeat
         // was sent, so even for a healthy voter it grows to two round trips before the next
-        // acknowledgement arrives.
-        best_first(candidates.filter(|candidate| candidate.silence <= self.election_max).collect())
+        // acknowledgement arrives. A starved leader adds its own delays.
+        let elections = if self.ranks.is_starved() { STARVED_SILENCE_ELECTIONS } else { 1 };
+        let silence_max = self.election_max * elections;
+        best_first(candidates.filter(|candidate| candidate.silence <= silence_max).collect())
     }
 }
 
