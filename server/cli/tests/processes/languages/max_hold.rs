@@ -52,8 +52,6 @@ async fn a_hung_lock_expires_after_an_earlier_one_was_released_and_the_history_s
 
     let history = raftlock(["history", "job", "--json", "--endpoints", &cluster.endpoints()]);
     let history = finish(history).exits(0).json();
-    let holds = history["holds"].as_array().expect("a list");
-    let mut ends = Vec::from_iter(holds.iter().filter_map(|hold| hold["end"].as_str()));
-    ends.sort();
-    assert_eq!(ends, ["expired", "released"], "{history}");
+    let ends = [0, 1].map(|hold| history["holds"][hold]["end"].as_str());
+    assert_eq!(ends, [Some("RELEASED"), Some("EXPIRED")], "{history}");
 }
