@@ -227,6 +227,7 @@ describe("failover", TOGETHER, () => {
       `http://${endpoint}`,
       connect(Number(endpoint.split(":")[1]), "127.0.0.1"),
       () => {},
+      true,
     );
     const stream = connection.request(
       { ":method": "POST", ":path": "/raftlock.v1.RaftLock/Watch" },
