@@ -17,6 +17,10 @@ async fn wiped_first_server(flags: &[&str]) -> Processes {
     for at in 0..3 {
         cluster.until_voter(at, "n3", 3).await;
     }
+    // The status also shows the voters of a joint configuration, which has no quorum without `n1`.
+    // A removal waits for the end of that configuration before it looks for the member.
+    let removal = ["members", "remove", "nobody", "--endpoints", &cluster.servers[0].listen];
+    finish(raftlock(removal)).complains(&["nobody"]);
 
     (0..3).for_each(|at| cluster.kill(at));
     fs::remove_dir_all(&cluster.servers[0].data).unwrap();
