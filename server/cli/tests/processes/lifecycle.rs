@@ -160,7 +160,8 @@ async fn servers_of_two_versions_upgrade_and_downgrade_a_cluster_with_old_data()
         let mut processes = Processes::unpack(&archive, &upgrade_flags());
         processes.servers.iter_mut().for_each(|server| server.binary = Some(released::program()));
         processes.spawn_all().await;
-        assert_eq!(processes.status(0).await.expect("it serves").rules, 3);
+        // A follower can be ready before it has applied the upgrade.
+        assert_eq!(processes.status(processes.leader().await).await.expect("it serves").rules, 3);
 
         upgrade_and_downgrade(processes).await;
     }
