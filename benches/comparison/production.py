@@ -6,27 +6,34 @@ the client connected. Each setup has its own warm cluster and client process. Th
 
 import contextlib
 import http.client
+import json
 import os
 import random
 import ssl
-from collections.abc import Callable, Sequence
+import statistics
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
+from typing import TypedDict
 
 from . import loads
 from .clients import TURNS
 from .clusters import PROBE_SECS_MAX, RaftLock
 from .loads import Driver, Figures
 from .markdown import rounded, table
-from .processes import HOST, log, output
+from .processes import HOST, ROOT, log, output
 from .ratios import Ratio
+from .record import Occasion, occasion
 from .systems import BUSY, ONE, Library, checking_leader, warm_up
 
+RESULTS = ROOT / "benches/production.json"
 CLIENTS = ("rust", "python-threads", "go", "java", "javascript")
 #: The lowest share of the plain rate that meets the target.
 TARGETS = {ONE: 0.85, BUSY: 0.75}
 #: A busy client has found a new leader by then, which is not measured.
 FOLLOW_SECS = 12
+#: Long enough to warm up the servers too.
+WARM_SECS_MIN = 3
 MAX_HOLD_SECS = 600
 ACL = """\
 [bench]
@@ -59,49 +66,75 @@ class Production(RaftLock):
         output(self.program, "transfer-leader", f"--endpoints={HOST}:{self.leader()}", f"--tls={self.server_certificates}")
 
 
-def measure(plain: Side, production: Side, cell: str, rounds: int) -> list[tuple[Figures, Figures]]:
-    """Returns the two sides' results in each turn."""
+class Cell(TypedDict):
+    client: str
+    cell: str
+    #: The results of the plain and the production setup in each turn.
+    turns: list[tuple[Figures, Figures]]
+
+
+class Results(Occasion):
+    cells: list[Cell]
+
+
+def take_turns(plain: Side, production: Side, cell: str, rounds: int) -> list[tuple[Figures, Figures]]:
     turns = []
     os.sync()
     for seconds in TURNS[cell] * rounds:
-        results = {side: side(seconds) for side in random.sample([plain, production], 2)}
+        results = {side: {name: round(value, 1) for name, value in side(seconds).items()} for side in random.sample([plain, production], 2)}
         turns.append((results[plain], results[production]))
     return turns
 
 
-def row(client: str, cell: str, turns: Sequence[tuple[Figures, Figures]]) -> list[str]:
-    def ratio(figure: str) -> Ratio:
-        return Ratio.of([production[figure] / plain[figure] for plain, production in turns])
+def measure_client(
+    library: Library, plain: RaftLock, production: Production, cells: Sequence[str], rounds: int, warm_factor: float
+) -> Iterator[Cell]:
+    command = library.command()
+    with Driver(command) as plain_driver, Driver(["env", *production.client_variables(), *command]) as production_driver:
+        setups = ((plain_driver, plain), (production_driver, production))
+        for driver, cluster in setups:
+            warm_up(partial(loads.through_library, driver, cluster, cluster.targets()), max(library.warm_secs, WARM_SECS_MIN * warm_factor))
 
-    rate = Ratio.of([production["value"] for _, production in turns]).median
-    verdict = "met" if ratio("value").median >= TARGETS[cell] else "**missed**"
-    cpu_times = (f"{ratio(figure).median:.2f}×" for figure in ("server_us", "client_us"))
-    return [client, cell, rounded(rate), str(ratio("value")), f"{TARGETS[cell]:g}: {verdict}", *cpu_times]
+        for cell in cells:
+            log(f"{library.name} {cell}")
+            with contextlib.ExitStack() as stack:
+                callers = int(cell.split(":")[1])
+                clients = (loads.settled_client(driver, cluster, cluster.followers_first()[::-1], callers) for driver, cluster in setups)
+                plain_side, production_side = map(stack.enter_context, clients)
+                production.transfer_leadership()
+                production_side(max(FOLLOW_SECS * warm_factor, 0.1))
+
+                with checking_leader(plain), checking_leader(production):
+                    turns = take_turns(plain_side, production_side, cell, rounds)
+            yield {"client": library.name, "cell": cell, "turns": turns}
 
 
-def run(program: Path, libraries: Sequence[Library], cells: Sequence[str], rounds: int, warm_factor: float) -> None:
-    rows = []
+def measure(program: Path, libraries: Sequence[Library], cells: Sequence[str], rounds: int, warm_factor: float) -> Results:
+    began = occasion()
     with RaftLock(program) as plain, Production(program) as production:
-        for library in libraries:
-            command = library.command()
-            with Driver(command) as plain_driver, Driver(["env", *production.client_variables(), *command]) as production_driver:
-                setups = ((plain_driver, plain), (production_driver, production))
-                for driver, cluster in setups:
-                    warm_up(partial(loads.through_library, driver, cluster, cluster.targets()), max(library.warm_secs, 3 * warm_factor))
+        measured = [cell for library in libraries for cell in measure_client(library, plain, production, cells, rounds, warm_factor)]
+    return {**began, "cells": measured}
 
-                for cell in cells:
-                    log(f"{library.name} {cell}")
-                    with contextlib.ExitStack() as stack:
-                        callers = int(cell.split(":")[1])
-                        sides = [
-                            stack.enter_context(loads.settled_client(driver, cluster, cluster.followers_first()[::-1], callers))
-                            for driver, cluster in setups
-                        ]
-                        production.transfer_leadership()
-                        sides[1](max(FOLLOW_SECS * warm_factor, 0.1))
 
-                        with checking_leader(plain), checking_leader(production):
-                            rows.append(row(library.name, cell, measure(sides[0], sides[1], cell, rounds)))
+def ratio(cell: Cell, figure: str = "value") -> Ratio:
+    return Ratio.of([production[figure] / plain[figure] for plain, production in cell["turns"]])
+
+
+def rate(cell: Cell) -> float:
+    return statistics.median(production["value"] for _, production in cell["turns"])
+
+
+def target_table(results: Results) -> str:
+    def row(cell: Cell) -> list[str]:
+        target = TARGETS[cell["cell"]]
+        verdict = "met" if ratio(cell).median >= target else "**missed**"
+        cpu_times = (f"{ratio(cell, figure).median:.2f}×" for figure in ("server_us", "client_us"))
+        return [cell["client"], cell["cell"], rounded(rate(cell)), str(ratio(cell)), f"{target:g}: {verdict}", *cpu_times]
 
     header = ["client", "cell", "pairs per second", "ratio to plain (interval)", "target", "server CPU time", "client CPU time"]
-    print(table(header, rows), flush=True)
+    return table(header, map(row, results["cells"]))
+
+
+def load(file: Path) -> Results:
+    results: Results = json.loads(file.read_text())
+    return results
