@@ -16,6 +16,7 @@
 //!   command is never rejected.
 //! - Nothing here is replicated. A new leader counts receipts from zero.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU64;
 use std::sync::{Arc, Mutex, Weak};
@@ -88,11 +89,15 @@ impl Ledgers {
         let Some(principal) = limited_principal(table, file, command) else { return Ok(origin) };
 
         let mut ledgers = lock(&self.0);
-        let ledger = ledgers.entry(principal.name().to_owned()).or_default();
+        let ledger = match ledgers.get_mut(principal.name()) {
+            Some(ledger) => ledger,
+            None => ledgers.entry(principal.name().to_owned()).or_default(),
+        };
         ledger.tidy(table);
 
-        if let Some(problem) = ledger.check(&Account { table, file, principal }, command) {
-            let earlier = ledger.in_flight(command).map(|earlier| &earlier.command);
+        let mut claim = ledger.claim(table, command);
+        if let Some(problem) = ledger.check(&Account { table, file, principal }, command, claim) {
+            let earlier = ledger.in_flight(command).map(|earlier| &*earlier.command);
             let known = match earlier {
                 Some(Command::UnaryLock { metadata, .. }) => Some(metadata.clone()),
                 _ => table.stored(command).map(|(_, metadata)| metadata),
@@ -101,10 +106,11 @@ impl Ledgers {
                 (Command::UnaryLock { metadata, .. }, Some(known)) => *metadata = known,
                 _ => return Err(OverQuota { principal: principal.clone(), problem }),
             }
+            claim = ledger.claim(table, command);
         }
 
-        ledger.note_receipts(table, principal, command);
-        Ok(ledger.reserve(table, command, origin))
+        ledger.note_receipts(principal, command, claim.adds_receipt);
+        Ok(ledger.reserve(command, claim, origin))
     }
 
     /// Whether the command is a retry of a request that is in the lock table or in flight.
@@ -198,8 +204,8 @@ impl RecordKey {
 
 /// The attempts of one request that have been proposed but not yet applied.
 struct Attempts {
-    /// The latest attempt.
-    command: Command,
+    /// The latest attempt. Boxed, because the map moves its values on every insert and removal.
+    command: Box<Command>,
     /// The size of the largest attempt.
     size: Growth,
     /// Each attempt in flight holds a strong reference to this.
@@ -210,6 +216,17 @@ impl Attempts {
     fn are_in_flight(&self) -> bool {
         self.reserved.strong_count() > 0
     }
+}
+
+/// What a command may add to the lock table, given its earlier attempts.
+#[derive(Clone, Copy)]
+struct Claim {
+    /// The size of the command's record, or of an earlier attempt in flight if that is larger.
+    /// `None` if the command creates no record.
+    size: Option<Growth>,
+    /// The size of the largest earlier attempt in flight.
+    earlier: Growth,
+    adds_receipt: bool,
 }
 
 /// A principal, with the lock table and ACL file in which to look up its usage.
@@ -241,24 +258,23 @@ impl Ledger {
         self.requests.get(&RecordKey::of(command)?).filter(|attempts| attempts.are_in_flight())
     }
 
-    /// The size of the command's record, or of an earlier attempt in flight if that is larger.
-    fn size(&self, table: MidBatchView<'_>, command: &Command) -> Option<Growth> {
-        let earlier = self.in_flight(command).map(|earlier| earlier.size);
-        Some(table.requested(command)?.max(earlier.unwrap_or_default()))
-    }
-
-    fn adds_receipt(&self, table: MidBatchView<'_>, command: &Command) -> bool {
-        table.adds_receipt(command) && self.in_flight(command).is_none()
+    fn claim(&self, table: MidBatchView<'_>, command: &Command) -> Claim {
+        let in_flight = self.in_flight(command);
+        let earlier = in_flight.map(|attempts| attempts.size).unwrap_or_default();
+        Claim {
+            size: table.requested(command).map(|size| size.max(earlier)),
+            earlier,
+            adds_receipt: in_flight.is_none() && table.adds_receipt(command),
+        }
     }
 
     /// Returns the error message if the command would exceed a quota.
-    fn check(&mut self, account: &Account<'_>, command: &Command) -> Option<String> {
+    fn check(&mut self, account: &Account<'_>, command: &Command, claim: Claim) -> Option<String> {
         let Account { table, file, principal } = *account;
+        let Claim { size, earlier, adds_receipt } = claim;
 
-        let earlier = self.in_flight(command).map(|earlier| earlier.size).unwrap_or_default();
-        let record =
-            self.size(table, command).unwrap_or_default() - stored(table, command).max(earlier);
-        let adds_receipt = self.adds_receipt(table, command);
+        let size = size.unwrap_or_default();
+        let record = size - stored(table, command).max(earlier);
         let receipt = Growth { locks: 0, bytes: if adds_receipt { RECEIPT_BYTES } else { 0 } };
 
         let policy = operation(command)?.policy();
@@ -291,26 +307,26 @@ impl Ledger {
         if self.tickets.len() <= RECOUNTED_MAX {
             self.sweep_tickets(table);
         }
-        match self.requests.len() <= RECOUNTED_MAX {
-            true => over(principal, used(self), self.recount(account, command) + receipt, growth),
-            false => Some(problem),
+        if self.requests.len() > RECOUNTED_MAX {
+            return Some(problem);
         }
+        over(principal, used(self), self.recount(account, command, size) + receipt, growth)
     }
 
     /// How much this command and those in flight can grow the table. A command that replaces a
     /// record counts only with the extra size.
-    fn recount(&self, account: &Account<'_>, command: &Command) -> Growth {
+    fn recount(&self, account: &Account<'_>, command: &Command, size: Growth) -> Growth {
         let Account { table, file, principal } = *account;
         let own = RecordKey::of(command);
         let others = self
             .requests
             .iter()
             .filter(|(key, it)| it.are_in_flight() && Some(*key) != own.as_ref());
-        let this = (command, self.size(table, command).unwrap_or_default());
+        let this = (command, size);
 
         let mut replaced = BTreeSet::new();
         let mut sum = Growth::default();
-        for (command, size) in others.map(|(_, it)| (&it.command, it.size)).chain([this]) {
+        for (command, size) in others.map(|(_, it)| (&*it.command, it.size)).chain([this]) {
             // The next run of a periodic job replaces the record that marks the previous run as
             // done, so only the difference counts.
             let mark = table.mark_to_succeed(command).filter(|(name, owner, _)| {
@@ -333,8 +349,7 @@ impl Ledger {
             * RECEIPT_BYTES
     }
 
-    fn note_receipts(&mut self, table: MidBatchView<'_>, principal: &Principal, command: &Command) {
-        let is_new = self.adds_receipt(table, command);
+    fn note_receipts(&mut self, principal: &Principal, command: &Command, is_new: bool) {
         match tickets_of(command) {
             None if is_new => self.stray_ids.push_back(Instant::now()),
             None => {}
@@ -353,19 +368,17 @@ impl Ledger {
         }
     }
 
-    fn reserve(&mut self, table: MidBatchView<'_>, command: &Command, origin: Origin) -> Origin {
-        let Some(size) = self.size(table, command) else { return origin };
+    fn reserve(&mut self, command: &Command, claim: Claim, origin: Origin) -> Origin {
+        let Some(size) = claim.size else { return origin };
         let Some(key) = RecordKey::of(command) else { return origin };
 
-        let own = self
-            .requests
-            .get(&key)
-            .and_then(|earlier| earlier.reserved.upgrade())
-            .unwrap_or_default();
-        self.requests.insert(
-            key,
-            Attempts { command: command.clone(), size, reserved: Arc::downgrade(&own) },
-        );
+        let entry = self.requests.entry(key);
+        let own = match &entry {
+            Entry::Occupied(earlier) => earlier.get().reserved.upgrade().unwrap_or_default(),
+            Entry::Vacant(_) => Arc::default(),
+        };
+        let command = Box::new(command.clone());
+        entry.insert_entry(Attempts { command, size, reserved: Arc::downgrade(&own) });
 
         let origin = Origin::Limited(Box::new(origin), own.reserve(size).1);
         Origin::Limited(Box::new(origin), self.reserved.reserve(size).1)
