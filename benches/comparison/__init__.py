@@ -15,12 +15,12 @@ rounds      measures the systems in turn
 markdown    formats figures and tables
 ratios      the median of paired turns, with its interval
 features    the cost of each feature, through each interface
-page        RESULTS.md, and the README's figures
 targets     the performance targets
 checks      slow renewers must lose no lock
 paired      two server binaries, in many short turns
 clients     the setups and versions of a client, in many short turns
 production  each client with mTLS, an ACL file, the history and a maximum hold time, against the plain setup
+page        RESULTS.md, and the README's figures
 watches     the delay of a watch on a follower
 regressions failover time, watch delay and recovery memory against a release
 """

@@ -4,6 +4,7 @@ import re
 import statistics
 from collections.abc import Mapping, Sequence
 
+from . import production
 from .catalog import COLD, DROPPED, JAVA_WARM_SECS, JSON_CLIENTS, NODE_WARM_SECS, RIVALS, ZOOKEEPER_WARM_SECS
 from .features import report
 from .loads import SETTLE_PAIRS, SETTLE_PAIRS_PER_CALLER, WARM_PAIRS, WARM_SECS_MAX
@@ -89,7 +90,7 @@ Each ratio is the median over back-to-back runs of the two libraries, with its c
 
 {faster_libraries(results)} A handover passes one lock among 64 waiters.
 A pair takes {latency} ms. Grants pause for {failover} ms if the leader is killed, and for [up to 2 s](docs/operations/networking.md#failover) if its machine is lost.
-The [full results](benches/RESULTS.md) have the method, Python, Redis and every feature. To measure your own machine, run `cargo bench`.
+The [full results](benches/RESULTS.md) have the method, Python, Redis, mTLS and every feature. To measure your own machine, run `cargo bench`.
 """
 
 
@@ -124,6 +125,16 @@ def follower_table(results: Medians) -> str:
     return table(["Library", "Addresses", COLUMNS[ONE], COLUMNS[BUSY]], rows)
 
 
+def production_table(results: production.Results) -> str:
+    cells = {(cell["client"], cell["cell"]): cell for cell in results["cells"]}
+
+    def row(client: str) -> list[str]:
+        measured = (cells[client, name] for name in (ONE, BUSY))
+        return [CLIENTS[client], *(f"{rounded(production.rate(cell))}, {production.ratio(cell)}" for cell in measured)]
+
+    return table(["Client", COLUMNS[ONE], COLUMNS[BUSY]], map(row, production.CLIENTS))
+
+
 def share(results: Medians, system: str, cell: str) -> Ratio:
     """The ratio to the same library with as many callers on the leader."""
     return Ratio.of(results.ratios((system, cell), (system, f"pairs:{cell.split(':')[1]}")))
@@ -155,6 +166,7 @@ def write_results(results: Medians) -> None:
     ours = {name: f"**RaftLock: {title}**" for name, title in (APIS | {"rust": "Rust client", "gateway": "Redis gateway"}).items()}
     ceilings = {api: rounded(1e6 / results.get(f"{api}-2-threads", FEW, "main_thread_us")) for api in APIS}
     features = report.load(report.RESULTS)
+    recommended = production.load(production.RESULTS)
     cold_loss = 1 - results.get(COLD, ONE) / results.get("stream", ONE)
     (ROOT / "benches/RESULTS.md").write_text(f"""\
 # Benchmark results
@@ -174,6 +186,7 @@ def write_results(results: Medians) -> None:
 cargo bench --bench lock_throughput         # run one of them
 raftlock bench pairs --endpoints s1:50051   # measure your own cluster; --help lists more workloads
 benches/compare                             # reproduce the comparison below; --help says how to install the other systems
+benches/compare production                  # reproduce the table of the production setup
 benches/compare features                    # reproduce the tables of features
 ```
 
@@ -204,6 +217,16 @@ same library on the leader.
 - **etcd's client** does not stay on one server. It sends its calls to all three in turn, so two in three go through a follower.
 - **Curator** keeps its session on the server that it connected to.
 - **Rust and Python** are not in the table. They move to the leader when they first connect, and again once they are busy.
+
+### The production setup
+
+Pairs per second with mTLS, an ACL file with a quota, the lock history, a default maximum hold time, and a leader that has changed since the client connected.
+Each ratio compares that with the plain setup. The [profile](profile.md#the-production-setup) shows where the difference goes.
+
+{production_table(recommended)}
+
+This table comes from one run on commit {recommended["commit"]} ({recommended["date"]}). Each setup has its own warm cluster and client process, and the two take short turns
+in random order. After the leadership transfer, each client runs for {production.FOLLOW_SECS} s before it is measured.
 
 ## Servers
 
@@ -253,7 +276,7 @@ On a virtual machine that [stalls periodically](profile.md#tail-latency), the p9
 
 ## Method
 
-Except for the features, all tables come from one run, on commit {comparison["commit"]} ({comparison["date"]}). Servers and clients share one machine: {comparison["machine"]}.
+Except for the features and the production setup, all tables come from one run, on commit {comparison["commit"]} ({comparison["date"]}). Servers and clients share one machine: {comparison["machine"]}.
 Clients connect without TLS, to the leader unless stated otherwise, and every system fsyncs each change. RaftLock runs three servers with default settings, built as by `cargo install`.
 The [x86-64 packages](../docs/operations/deploying.md#packages) are faster, because of [profile-guided optimization](profile.md#profile-guided-optimization).
 
