@@ -1,15 +1,13 @@
-//! Checks that "The path of a renewal" in ARCHITECTURE.md names code that exists.
+//! Checks that the keeper's trace of a renewal names code that exists.
 
 use std::path::PathBuf;
 
 use raftlock_harness::manual::read;
 
-/// The section's list items, table rows and paragraphs.
+/// The page's list items, table rows and paragraphs.
 fn steps(page: &str) -> Vec<String> {
-    let (_, rest) = page.split_once("## The path of a renewal\n").expect("the section");
-    let (section, _) = rest.split_once("\n## ").expect("the next section");
     // Only the continuation lines of a list item are indented.
-    section.replace("\n   ", " ").lines().map(str::to_owned).collect()
+    page.replace("\n   ", " ").lines().map(str::to_owned).collect()
 }
 
 /// Whether `source` declares a function or a field called `name`.
@@ -20,7 +18,7 @@ fn declares(source: &str, name: &str) -> bool {
 #[test]
 fn the_functions_on_the_path_of_a_renewal_exist() {
     let mut checked = 0;
-    for step in steps(&read("ARCHITECTURE.md")) {
+    for step in steps(&read("client/src/keeper/README.md")) {
         let spans = step.split('`').skip(1).step_by(2);
         let (files, names): (Vec<&str>, Vec<&str>) = spans.partition(|span| span.ends_with(".rs"));
         if files.is_empty() {
