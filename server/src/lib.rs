@@ -5,8 +5,8 @@
 //! client connected to it. [`Coordinator`] offers a simpler API that manages locks by name. To run
 //! a whole cluster in a test, use the `raftlock-testing` crate.
 //!
-//! `ARCHITECTURE.md` in the repository traces a request through this crate's modules and lists
-//! the invariants.
+//! `ARCHITECTURE.md` in the repository explains the design, and traces a request through this
+//! crate's modules.
 
 #![warn(missing_docs)]
 

@@ -4,6 +4,13 @@
 //! Each thread has a single-threaded tokio runtime, and a connection stays on its thread. Such a
 //! runtime runs its tasks in FIFO order, which `api/middleware/pacing.rs` relies on. A server
 //! without connection threads serves its clients on Raft's runtime.
+//!
+//! These threads run everything in `api` and `leader`, including the requests that followers
+//! forward. They share three mutexes with Raft's thread, which has priority. Lock order: the lock
+//! table, the streams, the proposal queue. A connection thread runs all of its ready requests
+//! before it wakes the proposer, so that their commands share a batch.
+//!
+//! The simulation has no connection threads, so the process and chaos tests run with three threads.
 
 use std::cell::RefCell;
 use std::io;

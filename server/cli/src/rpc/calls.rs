@@ -9,6 +9,10 @@
 //! the call is retried on another server. The old attempt stays open, because the leader could take
 //! its cancellation to mean that the caller has given up. It would then drop the caller from the
 //! lock's queue, or release a lock that it has just granted.
+//!
+//! The Redis gateway cannot share this loop, because it needs the opposite policy. It has one
+//! connection to the leader for all its clients, cancels stalled attempts, and retries until the
+//! deadline.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;

@@ -9,6 +9,20 @@
 //! wait          keeps a waiting `Lock` in the queue across leader changes and long polls
 //! forward       sends requests from a follower to the leader, singly or as a batch
 //! ```
+//!
+//! # The path of a `Lock` call
+//!
+//! 1. `api/ports/serve.rs` accepts the connection. The request is paced, translated from JSON,
+//!    counted and authenticated, in that order, and reaches the gRPC service in `api/lock.rs`.
+//!    `node/ports.rs` assembles these layers.
+//! 2. This module authorizes the request. A follower forwards it to the same service on the
+//!    leader's peer port.
+//! 3. `leader/lock_call.rs` submits the command, which is checked, committed and applied like one
+//!    from a session stream.
+//! 4. `responses/streams.rs` wakes the call. A queued call stays *parked* on the leader until it is
+//!    next or its wait ends. The leader then proposes the command again, to confirm the grant and
+//!    start the full TTL.
+//! 5. The first server hides holders that the caller may not see, and responds.
 
 pub mod batch;
 pub mod call_options;

@@ -55,6 +55,13 @@
 //! Delayed or duplicated responses are harmless. "Belongs to D", "abandoned C" and "promised C,
 //! unless its proposer has abandoned it" stay true for as long as the disk exists.
 //!
+//! # Why one server cannot simply bootstrap, and let the others join
+//!
+//! Suppose that A, B, C and D are new, and A cannot reach B. Both bootstrap; C joins A, and D joins
+//! B. Each cluster needs three of the four expected servers, so neither ever serves. A server
+//! cannot leave, because its peer may rely on entries that it acknowledged. Letting only the first
+//! seed bootstrap fails while that seed is down, and seeds behind one DNS name have no order.
+//!
 //! # What no protocol can detect
 //!
 //! An initial member whose data directory is wiped comes back as a new server that remembers no
