@@ -86,6 +86,15 @@ class Compare(unittest.TestCase):
         self.assertEqual((ratio.median, ratio.verdict()), (0.95, "**level** (0.91 to 1.1)"))
         self.assertEqual(Ratio.of(range(2, 22)).verdict(), "**12×** (7.0 to 16)")
 
+    def test_a_paired_turn_is_repeated_only_if_the_leader_changed(self):
+        cluster = mock.Mock(targets=lambda: [1])
+        changed, measured = Failure("status 1: the leader changed during the run"), ({"value": 5, "server_us": 1}, [])
+        with mock.patch.object(loads, "generate", side_effect=[changed, measured]):
+            self.assertEqual(paired.take_turn(cluster, "pairs:1", Path()).rate, 5)
+        for failures in ([changed] * paired.TURN_ATTEMPTS, [Failure("a lock was lost")]):
+            with mock.patch.object(loads, "generate", side_effect=[*failures, measured]), self.assertRaises(Failure):
+                paired.take_turn(cluster, "pairs:1", Path())
+
     def test_a_round_with_a_slow_floor_counts_as_disturbed(self):
         rows = [[{"system": "floor", "cell": "pairs:1", "figures": {"value": rate}}] for rate in (1660, 1857, 1675, 1199, 1540)]
         self.assertEqual(rounds.disturbed([*rows, []]), [3])

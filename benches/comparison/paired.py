@@ -17,8 +17,8 @@ from pathlib import Path
 from . import loads
 from .clusters import RaftLock
 from .markdown import rounded, table
-from .processes import HOST, CpuMeter, log
-from .systems import BUSY, FEW, MANY, ONE
+from .processes import HOST, CpuMeter, Failure, log
+from .systems import BUSY, FEW, LEADER_CHANGED, MANY, ONE, checking_leader
 from .targets import LEVEL
 from .workloads import bench
 
@@ -29,6 +29,8 @@ TURN_SECS = {ONE: 0.2, BUSY: 1, FEW: 0.3, MANY: 3}
 ROUNDS, ROUND_SECS = 4, 30
 #: Long enough that a pause causes no election.
 TIMEOUTS = {"RAFTLOCK_ELECTION_MIN": "10m", "RAFTLOCK_ELECTION_MAX": "20m"}
+#: A paused leader counts as starved, and transfers leadership if it notices that before a follower does. Such a turn is repeated.
+TURN_ATTEMPTS = 3
 RESAMPLES = 400
 
 
@@ -78,18 +80,30 @@ def paused_cluster(program: Path) -> Iterator[RaftLock]:
 
 
 def take_turn(cluster: RaftLock, cell: str, client: Path) -> Turn:
-    callers, seconds = int(cell.split(":")[1]), TURN_SECS[cell]
     cluster.send_signal(signal.SIGCONT)
+    for attempt in range(1, TURN_ATTEMPTS + 1):
+        try:
+            with checking_leader(cluster):
+                turn = run_load(cluster, cell, client)
+            break
+        except Failure as failure:
+            if LEADER_CHANGED not in str(failure) or attempt == TURN_ATTEMPTS:
+                raise
+            log(f"{LEADER_CHANGED}, so the turn is repeated")
+    cluster.send_signal(signal.SIGSTOP)
+    return turn
+
+
+def run_load(cluster: RaftLock, cell: str, client: Path) -> Turn:
+    callers, seconds = int(cell.split(":")[1]), TURN_SECS[cell]
     if cell == BUSY:
         # The generator in C cannot share a connection among callers.
         meter = CpuMeter(cluster.pids())
         (row,) = bench(client, "pairs", f"--clients={callers}", f"--secs={seconds}", f"--endpoints={HOST}:{cluster.leader()}")
-        turn = Turn(row["per_s"], meter.seconds() / row["ops"] * 1e6)
-    else:
-        figures, latencies = loads.generate(cluster, "pairs", callers, seconds, callers, cluster.targets())
-        turn = Turn(figures["value"], figures["server_us"], sorted(latencies))
-    cluster.send_signal(signal.SIGSTOP)
-    return turn
+        return Turn(row["per_s"], meter.seconds() / row["ops"] * 1e6)
+
+    figures, latencies = loads.generate(cluster, "pairs", callers, seconds, callers, cluster.targets())
+    return Turn(figures["value"], figures["server_us"], sorted(latencies))
 
 
 def measure(programs: Sequence[Path], cell: str, rounds: int, seconds: float) -> list[list[Turn]]:

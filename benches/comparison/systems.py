@@ -33,6 +33,9 @@ Load = Callable[[str, int, float], Figures]
 #: Starts or resumes servers for one turn.
 Servers = Callable[[], contextlib.AbstractContextManager[Cluster]]
 
+#: The load generator in C reports the same text.
+LEADER_CHANGED = "the leader changed during the run"
+
 
 def warm_up(load: Load, seconds: float) -> None:
     for workload, callers, share in WARM_UP if seconds else ():
@@ -53,7 +56,7 @@ def checking_leader(cluster: Cluster) -> Iterator[None]:
     targets = cluster.targets()
     yield
     if cluster.targets() != targets:
-        raise Failure("the leader changed during the run")
+        raise Failure(LEADER_CHANGED)
 
 
 class System:
