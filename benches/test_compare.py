@@ -85,6 +85,7 @@ class Compare(unittest.TestCase):
         ratio = page.lead(record.Medians({"rounds": rows}), "a", "b", "")
         self.assertEqual((ratio.median, ratio.verdict()), (0.95, "**level** (0.91 to 1.1)"))
         self.assertEqual(Ratio.of(range(2, 22)).verdict(), "**12×** (7.0 to 16)")
+        self.assertEqual(Ratio(0.85, 0.64, 0.996).verdict(), "**0.85×** (0.64 to 0.996)")
 
     def test_a_paired_turn_is_repeated_only_if_the_leader_changed(self):
         cluster = mock.Mock(targets=lambda: [1])

@@ -221,7 +221,7 @@ same library on the leader.
 ### The production setup
 
 Pairs per second with mTLS, an ACL file with a quota, the lock history, a default maximum hold time, and a leader that has changed since the client connected.
-Each ratio compares that with the plain setup. The [profile](profile.md#the-production-setup) shows where the difference goes.
+Each rate is followed by its ratio to the plain setup in the same run, and is not comparable with the tables above. The [profile](profile.md#the-production-setup) shows where the difference goes.
 
 {production_table(recommended)}
 
@@ -334,11 +334,11 @@ def standing(results: Medians) -> str:
 
 
 def faster_libraries(results: Medians) -> str:
-    """Names the libraries that are faster than RaftLock's client in the same language, by the median of paired turns."""
+    """Names the libraries that are faster than RaftLock's client in the same language. A library that is level does not count."""
     leads = []
     for cell in SHARED:
         measured = [(client, rival) for client, rivals in RIVALS.items() for rival in rivals if results.values(rival, cell)]
-        if ahead := [LIBRARIES[rival][0] for client, rival in measured if lead(results, client, rival, cell).median < 1]:
+        if ahead := [LIBRARIES[rival][0] for client, rival in measured if lead(results, client, rival, cell).high < 1]:
             leads.append(f"**With {COLUMNS[cell].lower()}, {subject(ahead)} faster than RaftLock.**")
     return " ".join(leads) or "None of these libraries is faster than RaftLock."
 

@@ -33,7 +33,9 @@ class Ratio(NamedTuple):
     def verdict(self) -> str:
         """For a comparison with another library."""
         factor = "level" if self.is_level() else f"{rounded(self.median)}×"
-        return f"**{factor}** ({rounded(self.low)} to {rounded(self.high)})"
+        # Rounding must not hide on which side of 1 the interval ends.
+        low, high = (f"{end:#.3g}" if rounded(end) == "1.0" else rounded(end) for end in (self.low, self.high))
+        return f"**{factor}** ({low} to {high})"
 
     def __str__(self) -> str:
         return f"**{self.median:.2f}×** ({self.low:.2f} to {self.high:.2f})"
