@@ -3,6 +3,7 @@
 use raftlock_harness::proxy::Proxy;
 
 use super::driver::{Driver, sdk};
+use crate::cli_support::dead_endpoint;
 use crate::support::Processes;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -54,17 +55,8 @@ async fn a_single_server_may_have_two_addresses_or_endpoints_that_are_down() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
-async fn a_candidate_that_starts_before_its_server_leads() {
-    let mut server = Processes::start(1, &[]).await;
-    server.kill(0);
-    let mut driver =
-        Driver::configured(&server.endpoints(), &[("DRIVER_CONNECT_TIMEOUT", "500")]).await;
-
-    driver.tell("candidate", "lead scheduler");
-    // Each of these calls takes a connect timeout.
-    for id in ["1", "2"] {
-        driver.ask(id, "get scheduler", "error unavailable").await;
-    }
-    server.spawn(0);
-    driver.says("candidate", "working").await;
+async fn a_wrong_address_appears_in_the_error() {
+    let address = dead_endpoint();
+    let why = Driver::start(&address).await.ask("1", "lock job", "error unavailable").await;
+    assert!(why.contains(&address), "{why}");
 }

@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use raftlock::Client;
-use raftlock_testing::wait::{at_most, eventually, soon};
-use tokio::time::{Instant, sleep, sleep_until};
+use raftlock_testing::wait::{eventually, soon};
+use tokio::time::sleep;
 
 use super::driver::{Driver, sdk, start, waiters};
-use crate::support::{Processes, cpu_seconds};
+use crate::support::Processes;
 
 /// Waits until each lock has been renewed, and asserts that its fencing token is unchanged.
 pub async fn are_renewed(sdk: &Client, held: &[(String, u64)]) {
@@ -84,26 +84,6 @@ async fn locks_and_queue_positions_survive_a_server_replacement() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
-async fn a_ttl_of_30_seconds_survives_an_outage_of_16_seconds() {
-    let (cluster, mut driver, sdk) = start(1).await;
-    let asked = Instant::now();
-    let held = driver.hold(3, "ttl=30000").await;
-    // The outage begins at the worst moment: shortly before the first renewal, when the remaining
-    // lease is shortest.
-    let outage = asked + Duration::from_secs(9);
-    sleep_until(outage).await;
-    cluster.signal(0, libc::SIGSTOP);
-    sleep_until(outage + Duration::from_secs(16)).await;
-    cluster.signal(0, libc::SIGCONT);
-    // Without a renewal, the locks would be lost by now.
-    sleep_until(asked + Duration::from_secs(31)).await;
-    driver.still_holds(&held).await;
-    are_renewed(&sdk, &held).await;
-    driver.end().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/conformance/run"]
 async fn sixteen_workers_keep_mutual_exclusion_through_ten_leader_crashes() {
     let (mut cluster, one, _) = start(3).await;
     let mut drivers = [one, Driver::start(&cluster.endpoints()).await];
@@ -140,34 +120,4 @@ async fn sixteen_workers_keep_mutual_exclusion_through_ten_leader_crashes() {
         assert!(token > last, "{token} after {last}");
         last = token;
     }
-}
-
-/// A performance test, which is here because it needs a driver. Run it alone: an unoptimized server
-/// needs most of a core to renew this many locks.
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/conformance/run"]
-async fn ten_thousand_locks_take_less_than_a_fifth_of_a_core() {
-    const TTL: Duration = Duration::from_secs(30);
-    let (cluster, mut driver, _) = start(1).await;
-    let held = driver.hold(10_000, "ttl=30000").await;
-    // Warm up: JIT compilers are still busy during the first rounds of renewals.
-    sleep(TTL).await;
-    let cpu_times =
-        || [driver.pid(), cluster.pid(0)].map(|pid| Duration::from_secs_f64(cpu_seconds(pid)));
-    let (began, before) = (Instant::now(), cpu_times());
-    sleep(TTL).await;
-    let (took, after) = (began.elapsed(), cpu_times());
-    let (used, server) = (after[0] - before[0], after[1] - before[1]);
-    let percent = |time: Duration| 100.0 * time.div_duration_f64(took);
-    println!(
-        "10,000 locks: {:.1} % of a core, and {:.1} % in the server",
-        percent(used),
-        percent(server)
-    );
-    driver.still_holds(&held).await;
-    assert_eq!(eventually("it responds", async || cluster.status(0).await).await.locks, 10_000);
-    // On a slow machine, a client needs more than a fifth of a core even without a regression. The
-    // server is slower there too, so the test also accepts up to two thirds of the server's
-    // CPU time.
-    at_most("CPU time of the client", used, (took / 5).max(server * 2 / 3));
 }

@@ -1,5 +1,5 @@
 //! Periodic jobs run once in each period, and election candidates keep campaigning while their
-//! quota is full.
+//! quota is full or their server is down.
 
 use std::time::Duration;
 
@@ -134,4 +134,21 @@ async fn an_overdue_run_is_made_up_once_and_does_not_delay_the_next() {
     b.ask("2", overdue, "done").await;
 
     b.ask("3", "every report period=3600000", "working").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/conformance/run"]
+async fn a_candidate_that_starts_before_its_server_leads() {
+    let mut server = Processes::start(1, &[]).await;
+    server.kill(0);
+    let mut driver =
+        Driver::configured(&server.endpoints(), &[("DRIVER_CONNECT_TIMEOUT", "500")]).await;
+
+    driver.tell("candidate", "lead scheduler");
+    // Each of these calls takes a connect timeout.
+    for id in ["1", "2"] {
+        driver.ask(id, "get scheduler", "error unavailable").await;
+    }
+    server.spawn(0);
+    driver.says("candidate", "working").await;
 }

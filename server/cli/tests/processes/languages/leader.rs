@@ -20,7 +20,7 @@ use crate::support::{CALM, PATIENT, Processes};
 const UNLOCKS: &str = "raftlock_calls_total{method=\"Unlock\",code=\"OK\"}";
 const REJECTED_PROBES: &str = "raftlock_calls_total{method=\"GetLock\",code=\"UNAVAILABLE\"}";
 const CONNECTIONS: &str = "raftlock_connections{port=\"public\"}";
-const FIRST_MOVE: Duration = Duration::from_secs(15);
+pub const FIRST_MOVE: Duration = Duration::from_secs(15);
 const LATER_MOVE: Duration = Duration::from_secs(75);
 const ROUND: u64 = 10;
 
@@ -34,17 +34,17 @@ async fn metric(cluster: &Processes, at: usize, series: &str) -> u64 {
 }
 
 /// Returns the leader and its two followers.
-async fn roles(cluster: &Processes) -> [usize; 3] {
+pub async fn roles(cluster: &Processes) -> [usize; 3] {
     let leader = cluster.leader().await;
     [0, 1, 2].map(|after| (leader + after) % 3)
 }
 
-fn endpoints(cluster: &Processes, servers: &[usize]) -> String {
+pub fn endpoints(cluster: &Processes, servers: &[usize]) -> String {
     Vec::from_iter(servers.iter().map(|at| cluster.servers[*at].listen.as_str())).join(",")
 }
 
 /// Acquires and releases [`ROUND`] locks concurrently.
-async fn round(driver: &mut Driver) {
+pub async fn round(driver: &mut Driver) {
     static ROUNDS: AtomicU64 = AtomicU64::new(0);
     let round = ROUNDS.fetch_add(1, Ordering::Relaxed);
     let names = Vec::from_iter((0..ROUND).map(|number| format!("lock-{round}-{number}")));
@@ -61,7 +61,7 @@ async fn round(driver: &mut Driver) {
 }
 
 /// Keeps the driver busy until a whole round goes to the server `to`.
-async fn moves(driver: &mut Driver, cluster: &Processes, to: usize, limit: Duration) {
+pub async fn moves(driver: &mut Driver, cluster: &Processes, to: usize, limit: Duration) {
     let began = Instant::now();
     loop {
         let before = metric(cluster, to, UNLOCKS).await;
@@ -242,83 +242,4 @@ async fn one_dns_name_is_enough() {
     let leader = eventually("the client is on a follower", is_unused).await;
     moves(&mut driver, &cluster, leader, FIRST_MOVE).await;
     driver.end().await;
-}
-
-mod long {
-    use super::*;
-
-    /// Acquires and releases a lock until `end`, and returns the longest time between two grants.
-    async fn longest_pause(driver: &mut Driver, name: &str, end: Instant) -> Duration {
-        let (mut last, mut longest) = (Instant::now(), Duration::ZERO);
-        while last < end {
-            let id = format!("{name}-{:?}", end - last);
-            driver.ask(&id, &format!("lock {name}"), "held").await;
-            longest = longest.max(std::mem::replace(&mut last, Instant::now()).elapsed());
-            driver.ask(&id, "release", "released").await;
-            // Keeps the second client from making 100 grants before the failure.
-            sleep(Duration::from_millis(10)).await;
-        }
-        longest
-    }
-
-    /// Compares a client that has moved to the leader with one that is still on a follower, during
-    /// the same failure. `BASELINE_DRIVER` can name a released client for the second role.
-    async fn pauses_little_longer_than_through_a_follower(signal: i32) {
-        let baseline =
-            std::env::var("BASELINE_DRIVER").or_else(|_| std::env::var("DRIVER")).expect("set");
-        let mut longest = [Duration::ZERO; 2];
-        for _ in 0..5 {
-            let cluster = Processes::start(3, &[]).await;
-            let [leader, first, second] = roles(&cluster).await;
-            let sdk =
-                Client::connect(endpoints(&cluster, &[first, second])).await.expect("it serves");
-            let mut moved = Driver::start(&endpoints(&cluster, &[first, second, leader])).await;
-            let mut stayed =
-                Driver::run(&baseline, &endpoints(&cluster, &[first, second, leader]), &[]).await;
-            let held = moved.hold(3, "ttl=10000").await;
-            round(&mut stayed).await;
-            moves(&mut moved, &cluster, leader, FIRST_MOVE).await;
-            let busy = sdk.lock("busy").await.expect("free");
-            moved.tell("first", "lock busy");
-            waiters(&cluster, 1).await;
-            let later = tokio::spawn(sdk.lock("busy").acquire());
-            waiters(&cluster, 2).await;
-
-            let end = Instant::now() + Duration::from_secs(4);
-            let failure = async {
-                sleep(Duration::from_millis(500)).await;
-                cluster.signal(leader, signal);
-            };
-            let (on_leader, on_follower, ()) = tokio::join!(
-                longest_pause(&mut moved, "a", end),
-                longest_pause(&mut stayed, "b", end),
-                failure
-            );
-            println!("paused for {on_leader:?} on the leader, and {on_follower:?} on a follower");
-            longest = [longest[0].max(on_leader), longest[1].max(on_follower)];
-
-            are_renewed(&sdk, &held).await;
-            busy.release().await.expect("released");
-            moved.says("first", "held").await;
-            assert!(!later.is_finished(), "the waiter lost its queue position");
-            moved.still_holds(&held).await;
-        }
-        at_most(
-            "the longest pause on the leader",
-            longest[0],
-            longest[1] + Duration::from_millis(300),
-        );
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    #[ignore = "needs a client: tests/conformance/run"]
-    async fn a_move_hardly_lengthens_the_pause_after_a_killed_leader() {
-        pauses_little_longer_than_through_a_follower(libc::SIGKILL).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    #[ignore = "needs a client: tests/conformance/run"]
-    async fn a_move_hardly_lengthens_the_pause_after_a_frozen_leader() {
-        pauses_little_longer_than_through_a_follower(libc::SIGSTOP).await;
-    }
 }

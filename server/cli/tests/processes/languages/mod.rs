@@ -7,6 +7,7 @@
 
 pub mod driver;
 
+mod busy_transfers;
 mod certificates;
 mod contract;
 mod endpoints;
@@ -15,9 +16,12 @@ mod failures;
 mod features;
 mod jobs;
 mod leader;
+mod leader_failures;
 mod loggers;
 mod losses;
+mod many_locks;
 mod max_hold;
+mod outage;
 mod proxies;
 mod recovery;
 mod schedulers;

@@ -190,3 +190,37 @@ async fn output_with(variable: &str, value: &str, cause: &str) -> String {
     driver.wait().expect("it exits when its stdin closes");
     read()
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/conformance/run"]
+async fn certificates_and_auth_tokens_get_their_permissions_and_rate_limits() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (acl, token_file) = (dir.path().join("auth.toml"), dir.path().join("token"));
+    let (token, hash) = raftlock_server::auth::new_token();
+    let permissions = "lock = [\"lock-*\"]\nrate = 5";
+    std::fs::write(
+        &acl,
+        format!("[client]\n{permissions}\n[script]\ntokens = [\"{hash}\"]\n{permissions}\n"),
+    )
+    .expect("written");
+    std::fs::write(&token_file, format!("\u{feff}{token}\r\n")).expect("written");
+    let cluster = Processes::start_with_tls(1, &[&format!("--auth={}", acl.display())]).await;
+    let (certificate, ca) = (cluster.tls("client"), cluster.ca_only());
+    let by_token = [("RAFTLOCK_TLS", ca.path()), ("RAFTLOCK_AUTH_TOKEN_FILE", &token_file)];
+    for credentials in [&[("RAFTLOCK_TLS", &*certificate)][..], &by_token] {
+        let mut driver = Driver::with(&cluster.endpoints(), credentials).await;
+        driver.hold(10, "ttl=600000").await;
+        driver.ask("1", "lock foreign", "error denied").await;
+        driver.end().await;
+    }
+    Driver::with(&cluster.endpoints(), &by_token[..1])
+        .await
+        .ask("1", "lock lock-1", "error denied")
+        .await;
+
+    // The client must not send its auth token to a server whose certificate is signed by an
+    // untrusted CA.
+    cluster.certify("other");
+    std::fs::copy(cluster.tls("other/client/ca.crt"), ca.path().join("ca.crt")).expect("copied");
+    Driver::with(&cluster.endpoints(), &by_token).await.ask("1", "lock lock-1", "error").await;
+}

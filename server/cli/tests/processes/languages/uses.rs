@@ -1,10 +1,10 @@
-//! The basic operations of every client (locks, jobs, elections and authentication) behave as they
-//! do in the Rust SDK.
+//! The basic operations of every client (locks, jobs and elections) behave as they do in the
+//! Rust SDK.
 
 use std::time::Duration;
 
 use super::driver::{Driver, start, waiters};
-use crate::cli_support::{dead_endpoint, finish, raftlock};
+use crate::cli_support::{finish, raftlock};
 use crate::support::Processes;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -124,48 +124,6 @@ async fn a_leader_that_has_lost_its_lock_leads_again() {
     assert!(driver.token("1", "working").await > first);
     driver.ask("1", "finish", "ran").await;
     assert!(sdk.get("scheduler").await.expect("it serves").holders.is_empty());
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/conformance/run"]
-async fn a_wrong_address_appears_in_the_error() {
-    let address = dead_endpoint();
-    let why = Driver::start(&address).await.ask("1", "lock job", "error unavailable").await;
-    assert!(why.contains(&address), "{why}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a client: tests/conformance/run"]
-async fn certificates_and_auth_tokens_get_their_permissions_and_rate_limits() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let (acl, token_file) = (dir.path().join("auth.toml"), dir.path().join("token"));
-    let (token, hash) = raftlock_server::auth::new_token();
-    let permissions = "lock = [\"lock-*\"]\nrate = 5";
-    std::fs::write(
-        &acl,
-        format!("[client]\n{permissions}\n[script]\ntokens = [\"{hash}\"]\n{permissions}\n"),
-    )
-    .expect("written");
-    std::fs::write(&token_file, format!("\u{feff}{token}\r\n")).expect("written");
-    let cluster = Processes::start_with_tls(1, &[&format!("--auth={}", acl.display())]).await;
-    let (certificate, ca) = (cluster.tls("client"), cluster.ca_only());
-    let by_token = [("RAFTLOCK_TLS", ca.path()), ("RAFTLOCK_AUTH_TOKEN_FILE", &token_file)];
-    for credentials in [&[("RAFTLOCK_TLS", &*certificate)][..], &by_token] {
-        let mut driver = Driver::with(&cluster.endpoints(), credentials).await;
-        driver.hold(10, "ttl=600000").await;
-        driver.ask("1", "lock foreign", "error denied").await;
-        driver.end().await;
-    }
-    Driver::with(&cluster.endpoints(), &by_token[..1])
-        .await
-        .ask("1", "lock lock-1", "error denied")
-        .await;
-
-    // The client must not send its auth token to a server whose certificate is signed by an
-    // untrusted CA.
-    cluster.certify("other");
-    std::fs::copy(cluster.tls("other/client/ca.crt"), ca.path().join("ca.crt")).expect("copied");
-    Driver::with(&cluster.endpoints(), &by_token).await.ask("1", "lock lock-1", "error").await;
 }
 
 /// Once the limit is lowered, the server rejects the client's wait as too long. The client must
