@@ -1,4 +1,4 @@
-// Connects this client to the conformance suite (server/cli/tests/processes/languages). Reads commands from stdin, and writes events to
+// Connects this client to the conformance suite (tests/conformance/suite). Reads commands from stdin, and writes events to
 // stdout.
 import { appendFileSync, readFileSync } from "node:fs";
 import { createInterface } from "node:readline";

@@ -1,4 +1,4 @@
-"""Lets the common client suite drive `AsyncClient`. Implements `server/cli/tests/processes/languages/README.md`, except for `work`."""
+"""Lets the common client suite drive `AsyncClient`. Implements `tests/conformance/README.md`, except for `work`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-//! Many commands on one connection. `server/cli/tests/processes/redis_faults/pipelined.rs` has the
+//! Many commands on one connection. `tests/processes/redis/pipelined.rs` has the
 //! cases with a slow command.
 
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! Lets the conformance suite drive the Rust SDK. Implements the protocol in
-//! `server/cli/tests/processes/languages/README.md`, except for the `work` command.
+//! `tests/conformance/README.md`, except for the `work` command.
 
 mod commands;
 mod options;

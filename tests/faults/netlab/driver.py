@@ -1,4 +1,4 @@
-"""A client process that speaks the protocol of server/cli/tests/processes/languages/README.md."""
+"""A client process that speaks the protocol of tests/conformance/README.md."""
 
 import asyncio
 import collections

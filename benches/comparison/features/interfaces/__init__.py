@@ -10,7 +10,7 @@ from ...builds import Command
 from ...processes import Failure, kill
 from ..stages import Stage
 
-#: A lock's options, as in the conformance suite: server/cli/tests/processes/languages/README.md.
+#: A lock's options, as in the conformance suite: tests/conformance/README.md.
 Options = Mapping[str, str | int]
 
 #: The retention period of a done mark, and the period of a job.

@@ -1,4 +1,4 @@
-"""A client library, through its conformance driver: server/cli/tests/processes/languages/README.md."""
+"""A client library, through its conformance driver: tests/conformance/README.md."""
 
 import contextlib
 import itertools

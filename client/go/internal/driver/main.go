@@ -1,4 +1,4 @@
-// The driver connects this client to the conformance suite (server/cli/tests/processes/languages).
+// The driver connects this client to the conformance suite (tests/conformance/suite).
 // It reads commands from stdin, runs each concurrently, and prints lines that begin with the command's ID.
 package main
 

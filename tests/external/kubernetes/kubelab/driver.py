@@ -1,4 +1,4 @@
-"""A client library behind its driver: see server/cli/tests/processes/languages/README.md."""
+"""A client library behind its driver: see tests/conformance/README.md."""
 
 import os
 import queue

@@ -27,7 +27,7 @@ class Programs:
     helm: str
     #: The command of each client's driver.
     clients: dict[str, list[str]] = field(default_factory=dict)
-    #: The binary of `server/cli/tests/processes`, if a selected scenario runs it.
+    #: The binary of `tests/processes`, if a selected scenario runs it.
     process_tests: str = ""
     #: The chart of the previous release, if a selected scenario installs it.
     previous_chart: str = ""

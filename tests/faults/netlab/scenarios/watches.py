@@ -77,7 +77,7 @@ async def missed_changes(cluster: Cluster, drivers: Sequence[Driver]) -> int:
 def preload_slow_fsync(lab: Lab, cluster: Cluster) -> Path:
     """Returns a file whose size is the delay of each fsync in milliseconds. A cluster could not start with the full delay."""
     library, delay = lab.network.logs / "slow_fsync.so", lab.network.scratch / "fsync-delay"
-    run("cc", "-shared", "-fPIC", "-o", library, ROOT / "server/cli/tests/processes/slow_fsync.c")
+    run("cc", "-shared", "-fPIC", "-o", library, ROOT / "tests/processes/support/slow_fsync.c")
     delay.touch()
     cluster.variables = [f"LD_PRELOAD={library}", f"SLOW_FSYNC={delay}"]
     return delay

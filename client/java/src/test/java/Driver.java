@@ -42,7 +42,7 @@ import java.util.logging.Logger;
 import java.util.stream.Stream;
 
 /**
- * Connects this client to the conformance suite (server/cli/tests/processes/languages). Reads
+ * Connects this client to the conformance suite (tests/conformance/suite). Reads
  * commands from stdin, and writes events to stdout.
  */
 public final class Driver {

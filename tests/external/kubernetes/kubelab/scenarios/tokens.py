@@ -89,7 +89,7 @@ def expiry_and_rotation(lab: Lab) -> None:
     for language, command in lab.programs.clients.items():
         lab.step(language)
         env = {"DRIVER": shlex.join(command), "JWT_SIGNING_KEY": str(lab.control_plane.signing_key), "JWT_ISSUER": ISSUER}
-        mentions(run(suite, "--ignored", "languages::tokens::expiry_and_key_rotation", env=env), "test result: ok. 1 passed")
+        mentions(run(suite, "--ignored", "conformance::any::direct::tokens::expiry_and_key_rotation", env=env), "test result: ok. 1 passed")
 
 
 def in_a_pod(lab: Lab) -> None:

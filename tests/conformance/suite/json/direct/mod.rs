@@ -1,0 +1,3 @@
+//! Tests that need the servers' own addresses.
+
+pub mod leader;

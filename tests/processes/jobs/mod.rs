@@ -1,0 +1,14 @@
+//! The commands that run a job under a lock: `run`, `once`, `elect` and `hold`.
+
+pub mod elect;
+mod every;
+pub mod hold;
+mod lock_delay;
+mod metrics;
+mod once;
+mod pid_1;
+mod problems;
+mod recipes;
+mod run;
+mod run_terminal;
+mod services;
