@@ -34,7 +34,7 @@ const (
 )
 
 func TestMain(m *testing.M) {
-	fmt.Println("runtime:", strings.TrimPrefix(runtime.Version(), "go")) // tests/runtimes/run checks this
+	fmt.Println("runtime:", strings.TrimPrefix(runtime.Version(), "go")) // tests/conformance/runtimes/run checks this
 	for _, name := range []string{"ENDPOINTS", "TLS", "AUTH_TOKEN", "AUTH_TOKEN_FILE"} {
 		os.Unsetenv("RAFTLOCK_" + name)
 	}

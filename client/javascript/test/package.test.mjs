@@ -6,7 +6,7 @@ import { it } from "node:test";
 
 const require = createRequire(import.meta.url);
 
-// tests/runtimes/run checks this.
+// tests/conformance/runtimes/run checks this.
 console.log(`runtime: ${process.versions.node}`);
 
 it("gives require and import the same exports", async () => {

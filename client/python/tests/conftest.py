@@ -24,7 +24,7 @@ FORK_WARNING = r"This process \(pid=\d+\) is multi-threaded, use of fork\(\) may
 
 
 def pytest_report_header() -> str:
-    """tests/runtimes/run checks this."""
+    """tests/conformance/runtimes/run checks this."""
     return f"runtime: {platform.python_version()}"
 
 

@@ -35,7 +35,7 @@ final class Checks {
     private Checks() {}
 
     public static void main(String[] arguments) throws Exception {
-        // tests/runtimes/run checks this.
+        // tests/conformance/runtimes/run checks this.
         System.out.println("runtime: " + System.getProperty("java.version"));
         var threads = Executors.newFixedThreadPool(16);
         var tests = new HashMap<String, Future<?>>();
