@@ -447,8 +447,6 @@ impl ServerFailure {
         self.status().is_some_and(|status| {
             let info = status.get_details_error_info();
             info.is_some_and(|info| info.metadata.contains_key(raftlock_proto::BEHIND_KEY))
-                // A 0.1.9 server says so only in its message.
-                || status.message().ends_with("too far behind the leader")
         })
     }
 

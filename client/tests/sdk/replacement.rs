@@ -82,7 +82,10 @@ fn unavailable(reason: &str, message: &str) -> Status {
 }
 
 fn behind() -> Status {
-    unavailable(NOT_SERVING, "server unavailable: too far behind the leader")
+    let metadata = [(raftlock_proto::BEHIND_KEY.to_owned(), "true".to_owned())];
+    let details = ErrorDetails::with_error_info(NOT_SERVING, "raftlock", metadata);
+    let message = "server unavailable: too far behind the leader";
+    Status::with_error_details(Code::Unavailable, message, details)
 }
 
 #[tokio::test(start_paused = true)]

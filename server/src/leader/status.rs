@@ -93,7 +93,6 @@ pub fn too_far_behind() -> Status {
     let metadata = HashMap::from([(BEHIND_KEY.to_owned(), "true".to_owned())]);
     let mut details = ErrorDetails::with_error_info(reason::NOT_SERVING, DOMAIN, metadata);
     details.set_retry_info(Some(ELECTION_WAIT));
-    // The SDK of 0.1.9 matches this text.
     let message = "server unavailable: too far behind the leader";
     Status::with_error_details(Code::Unavailable, message, details)
 }
