@@ -157,7 +157,7 @@ pub struct AppendReply {
     #[prost(bool, tag = "16")]
     pub stopping: bool,
     /// With `conflict`: a few log IDs that describe the follower's log, in order, and ending with its last entry. They save the leader a
-    /// binary search. An empty list says nothing about the log.
+    /// binary search. An empty list means an empty log.
     #[prost(message, repeated, tag = "17")]
     pub conflict_hint: ::prost::alloc::vec::Vec<LogId>,
     /// The follower is kept off the CPU, so a starved leader gains nothing by transferring leadership to it.

@@ -609,7 +609,7 @@ fn append_result(
         append_reply::Result::Matched(matched) => Ok(checked_log_id(matched.id, our_term)?),
         append_reply::Result::Conflict(at) => {
             let at = checked_log_id(Some(at), our_term)?.ok_or(Malformed::Missing("conflict"))?;
-            Err(AppendError::Conflict { log_id: at, hint: conflict_hint(reply, our_term)? })
+            Err(AppendError::Conflict { log_id: at, hint: Some(conflict_hint(reply, our_term)?) })
         }
         append_reply::Result::HigherVote(vote) => {
             Err(AppendError::HigherVote(checked_vote(Some(vote), our_term)?))
@@ -617,17 +617,15 @@ fn append_result(
     })
 }
 
-/// openraft takes an empty hint to mean an empty log, and would send every entry. But a 0.1.9
-/// follower never sends a hint.
 fn conflict_hint(
     reply: &peer::AppendReply,
     our_term: u64,
-) -> Result<Option<ConflictHint<Types>>, Malformed> {
+) -> Result<ConflictHint<Types>, Malformed> {
     let mut log_ids = Vec::new();
     for id in &reply.conflict_hint {
         log_ids.extend(checked_log_id(Some(*id), our_term)?);
     }
-    Ok((!log_ids.is_empty()).then(|| ConflictHint::new(log_ids)))
+    Ok(ConflictHint::new(log_ids))
 }
 
 fn vote_response(reply: peer::VoteReply, our_term: u64) -> Result<VoteResponse<Types>, Malformed> {
@@ -747,13 +745,13 @@ mod tests {
     }
 
     #[test]
-    fn a_conflict_hint_is_checked_and_an_empty_one_is_ignored() {
+    fn a_conflict_hint_is_checked() {
         let hint = |terms: &[u64]| {
             let ids = terms.iter().map(|&term| peer::LogId { term, node: 2, index: 3 }).collect();
             conflict_hint(&peer::AppendReply { conflict_hint: ids, ..Default::default() }, 7)
         };
-        assert!(matches!(hint(&[]), Ok(None)));
-        assert!(matches!(hint(&[6]), Ok(Some(hint)) if hint.log_ids.len() == 1));
+        assert!(matches!(hint(&[]), Ok(hint) if hint.log_ids.is_empty()));
+        assert!(matches!(hint(&[6]), Ok(hint) if hint.log_ids.len() == 1));
         assert!(matches!(hint(&[6, ABSURD]), Err(Malformed::AbsurdTerm { .. })));
     }
 
