@@ -306,7 +306,7 @@ impl StubState {
 
     fn renew(&mut self) {
         let now = self.now();
-        for hold in self.holds.values().filter(|hold| hold.is_renewed()) {
+        for hold in self.holds.values().filter(|hold| hold.should_keep_renewing()) {
             hold.cell.lease.set(now.plus(hold.ttl));
         }
         self.end_holds(|cell| {
@@ -344,7 +344,7 @@ impl StubState {
 }
 
 impl StubHold {
-    fn is_renewed(&self) -> bool {
+    fn should_keep_renewing(&self) -> bool {
         let state = self.cell.hold();
         let is_left_to_expire = state.is(CLOSING) && state.is_bare_guard();
         self.kind != LeaseUse::Manual && !is_left_to_expire
