@@ -15,6 +15,7 @@ impl ScratchDir {
     /// Creates the directory in `parent`.
     pub fn within(parent: &Path, name: &str) -> Result<ScratchDir, Failure> {
         let directory = parent.join(format!("raftlock-{name}-{}", std::process::id()));
+        #[cfg_attr(not(unix), expect(unused_mut))]
         let mut private = std::fs::DirBuilder::new();
         #[cfg(unix)]
         std::os::unix::fs::DirBuilderExt::mode(&mut private, 0o700);
