@@ -8,8 +8,8 @@
 //! So do a start and a truncating checkpoint. If the power fails in the middle of one of these
 //! copies, and the WAL is then lost too, this check can miss it.
 //!
-//! The row's value is the server's boot count. 0.1.9 would leave the row in place after such a
-//! crash, and empty the WAL when it stops. But it also counts a boot, which cancels the row.
+//! The row's value is the server's boot count. In a data directory that a release before 0.2.0 has
+//! used since, the row may remain although the WAL is empty. The later boot cancels the row.
 
 use rusqlite::{Connection, OptionalExtension};
 
