@@ -1,5 +1,5 @@
 //! A rolling upgrade from a release without state machine version 3 is refused.
-//! `tests/compat/upgrade` runs this test with the binaries of both such releases.
+//! `tests/compat/upgrade --long` runs this test with the binaries of both such releases.
 
 use raftlock_harness::cluster::eventually;
 use raftlock_harness::released;
@@ -8,7 +8,7 @@ use crate::support::cli::{finish, raftlock};
 use crate::support::{PATIENT, Processes};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs a released binary: .ci/run upgrade"]
+#[ignore = "needs a released binary: .ci/run long-upgrade"]
 async fn a_rolling_upgrade_is_refused_and_upgrading_all_servers_together_works() {
     // The check gives up after a second.
     raftlock_harness::cpu::reserve_core();
