@@ -14,6 +14,7 @@ use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 
 use super::Slot;
+use crate::net::cluster::ClusterUse;
 use crate::session::ClientSession;
 use crate::session::lease::Now;
 
@@ -36,6 +37,7 @@ struct Entry {
     /// When to wake the session. May be early, but never late.
     alarm: Option<Instant>,
     is_awake: bool,
+    _cluster_use: ClusterUse,
 }
 
 impl Entry {
@@ -83,8 +85,9 @@ impl Sessions {
         }
     }
 
-    pub(super) fn insert(&mut self, slot: Slot, session: ClientSession) {
-        self.all.insert(slot, Entry { session, alarm: None, is_awake: true });
+    pub(super) fn insert(&mut self, slot: Slot, session: ClientSession, cluster_use: ClusterUse) {
+        let entry = Entry { session, alarm: None, is_awake: true, _cluster_use: cluster_use };
+        self.all.insert(slot, entry);
         self.awake.push(slot);
     }
 
@@ -173,7 +176,8 @@ mod tests {
         let session =
             || ClientSession::new(LeaseUse::Shared, terms, [7; 16], "me".into(), clock.clone(), 1);
         let mut sessions = Sessions::default();
-        (1..=1_000).for_each(|slot| sessions.insert(Slot(slot), session()));
+        let users = crate::net::cluster::Users::default();
+        (1..=1_000).for_each(|slot| sessions.insert(Slot(slot), session(), users.add()));
         sessions.wake_due(now(0));
         assert_eq!(sessions.awake().len(), 1_000);
         sessions.put_to_sleep(now(0));

@@ -2,21 +2,41 @@
 //! independently, and share only this.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
 
 #[derive(Debug, Default)]
 pub(crate) struct KnownCluster {
     state: Mutex<State>,
-    /// Whether the keeper has a session or a stream. The reader then cannot change the cluster ID.
-    is_used_by_keeper: AtomicBool,
-    /// Whether the reader has a working connection. The cluster ID cannot change meanwhile, so one
+    /// The keeper's sessions and streams. While there is one, the reader cannot change the
+    /// cluster ID.
+    pub keeper_users: Users,
+    /// The reader's working connections. While there is one, the cluster ID cannot change, so one
     /// wiped server behind a load balancer cannot make the client switch clusters.
-    is_used_by_reader: AtomicBool,
+    pub reader_users: Users,
     /// Notified when the keeper opens a stream, which ends the reader's backoff.
     pub keeper_connected: Notify,
+}
+
+/// Counts what relies on the cluster ID.
+#[derive(Debug, Default)]
+pub(crate) struct Users(Arc<()>);
+
+/// Counts as one of its [`Users`] until it is dropped.
+#[derive(Debug)]
+pub(crate) struct ClusterUse {
+    _count: Arc<()>,
+}
+
+impl Users {
+    pub(crate) fn add(&self) -> ClusterUse {
+        ClusterUse { _count: self.0.clone() }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        Arc::strong_count(&self.0) == 1
+    }
 }
 
 #[derive(Debug, Default)]
@@ -46,22 +66,6 @@ impl KnownCluster {
 
     pub(super) fn replace_id(&self, id: &str) {
         self.state().id = Some(id.to_owned());
-    }
-
-    pub(crate) fn is_used_by_keeper(&self) -> bool {
-        self.is_used_by_keeper.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn set_used_by_keeper(&self, is_used: bool) {
-        self.is_used_by_keeper.store(is_used, Ordering::Relaxed);
-    }
-
-    pub(crate) fn is_used_by_reader(&self) -> bool {
-        self.is_used_by_reader.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn set_used_by_reader(&self, is_used: bool) {
-        self.is_used_by_reader.store(is_used, Ordering::Relaxed);
     }
 
     pub(crate) fn keepers_address(&self) -> Option<String> {

@@ -9,6 +9,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::error::ServerFailure;
+use crate::net::cluster::ClusterUse;
 use crate::net::dialer::STEADY;
 use crate::net::transport::Conn;
 use crate::system::environment::ConnectTarget;
@@ -32,9 +33,11 @@ pub(super) struct Connection {
     /// Notified when the first read or watch begins, which brings the health check forward.
     pub became_busy: Notify,
     /// Set while the client looks for a replacement.
-    pub leaving: watch::Sender<Option<Leaving>>,
+    leaving: watch::Sender<Option<Leaving>>,
     /// Canceled once the connection is out of the pool. Its calls then restart on another.
-    pub abandoned: CancellationToken,
+    abandoned: CancellationToken,
+    /// Held while the connection is in the pool, and the client is not leaving it.
+    cluster_use: Mutex<Option<ClusterUse>>,
 }
 
 #[derive(Clone, Copy)]
@@ -106,7 +109,12 @@ impl Cause {
 }
 
 impl Connection {
-    pub(super) fn new(conn: Conn, target: ConnectTarget, cluster: String) -> Connection {
+    pub(super) fn new(
+        conn: Conn,
+        target: ConnectTarget,
+        cluster: String,
+        cluster_use: ClusterUse,
+    ) -> Connection {
         let streams_max = conn.streams_max.unwrap_or(STREAMS_MAX).min(STREAMS_MAX) as usize;
         let calls_max = streams_max.saturating_sub(1).max(1);
         let now = Instant::now();
@@ -126,6 +134,7 @@ impl Connection {
             became_busy: Notify::new(),
             leaving: watch::Sender::new(None),
             abandoned: CancellationToken::new(),
+            cluster_use: Mutex::new(Some(cluster_use)),
         }
     }
 
@@ -172,6 +181,33 @@ impl Connection {
 
     pub(super) fn has_watches(&self) -> bool {
         self.activity().watches > 0
+    }
+
+    pub(super) fn leaving(&self) -> watch::Receiver<Option<Leaving>> {
+        self.leaving.subscribe()
+    }
+
+    pub(super) fn leave(&self, leaving: Leaving) {
+        self.leaving.send_replace(Some(leaving));
+        self.set_cluster_use(None);
+    }
+
+    /// Ends the search for a replacement.
+    pub(super) fn stay(&self, cluster_use: ClusterUse) {
+        self.leaving.send_replace(None);
+        if !self.abandoned.is_cancelled() {
+            self.set_cluster_use(Some(cluster_use));
+        }
+    }
+
+    /// Restarts the calls on another connection.
+    pub(super) fn abandon(&self) {
+        self.abandoned.cancel();
+        self.set_cluster_use(None);
+    }
+
+    fn set_cluster_use(&self, cluster_use: Option<ClusterUse>) {
+        *self.cluster_use.lock().unwrap_or_else(PoisonError::into_inner) = cluster_use;
     }
 
     pub(super) fn is_leaving(&self) -> bool {

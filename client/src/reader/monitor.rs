@@ -44,7 +44,7 @@ pub(super) async fn monitor(pool: Arc<Pool>, connection: Arc<Connection>) {
 
 /// Asks the pool for a replacement whenever the client is leaving the connection.
 async fn until_replaced(pool: &Pool, connection: &Connection) {
-    let mut changes = connection.leaving.subscribe();
+    let mut changes = connection.leaving();
     let cause = loop {
         let leaving = changes.borrow_and_update().clone();
         let replaced = async {

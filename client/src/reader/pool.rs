@@ -170,7 +170,7 @@ impl Pool {
 
     /// Starts looking for a replacement.
     pub(super) fn leave(&self, connection: &Connection, cause: Cause) {
-        let earlier = connection.leaving.borrow().clone();
+        let earlier = connection.leaving().borrow().clone();
         let opened = match (&earlier, &cause) {
             (None, _) => {
                 self.state().search.on_leaving(connection, &cause);
@@ -185,18 +185,15 @@ impl Pool {
             | (Some(Leaving { opened, .. }), Cause::NoNewStreams(_)) => *opened,
             (Some(_), _) => return,
         };
-        connection.leaving.send_replace(Some(Leaving { cause, opened }));
-        self.publish_use(&self.state());
+        connection.leave(Leaving { cause, opened });
         self.wake.notify_one();
     }
 
     /// Ends a suspicion.
     pub(super) fn stay(&self, connection: &Connection) {
         if connection.is_suspect() {
-            connection.leaving.send_replace(None);
-            let mut state = self.state();
-            state.search.endpoints.on_stream_working(&connection.target);
-            self.publish_use(&state);
+            connection.stay(self.dialer.cluster.reader_users.add());
+            self.state().search.endpoints.on_stream_working(&connection.target);
         }
     }
 
@@ -226,14 +223,7 @@ impl Pool {
         let mut state = self.state();
         state.connections.retain(|one| !Arc::ptr_eq(one, connection));
         state.search.on_removed(connection);
-        self.publish_use(&state);
-        connection.abandoned.cancel();
-    }
-
-    /// Must be called whenever a connection is added or removed, or starts or stops leaving.
-    fn publish_use(&self, state: &State) {
-        let is_used = state.connections.iter().any(|one| !one.is_leaving());
-        self.dialer.cluster.set_used_by_reader(is_used);
+        connection.abandon();
     }
 
     /// Searches for a server until one is found, or the returned receiver is dropped.
@@ -278,7 +268,7 @@ impl Pool {
     ) -> Option<(Arc<Connection>, Option<Attempt>)> {
         let mut state = self.state();
         let known = &self.dialer.cluster;
-        let may_switch = !known.is_used_by_reader() && !known.is_used_by_keeper();
+        let may_switch = known.reader_users.is_empty() && known.keeper_users.is_empty();
 
         let Some(accepted) = state.search.on_attempt_completed(&attempt, result, may_switch) else {
             if state.search.endpoints.is_never_accepted() {
@@ -296,15 +286,15 @@ impl Pool {
         };
         if attempt.is_for_leader {
             for follower in state.connections.iter().filter(|one| !one.is_leaving()) {
-                follower.leaving.send_replace(Some(Leaving { cause: Cause::ForLeader, opened }));
+                follower.leave(Leaving { cause: Cause::ForLeader, opened });
             }
         }
 
         let cluster = cluster.expect("the search has checked the cluster ID");
-        let connection = Arc::new(Connection::new(conn, attempt.target, cluster));
+        let cluster_use = known.reader_users.add();
+        let connection = Arc::new(Connection::new(conn, attempt.target, cluster, cluster_use));
         state.connections.push_front(connection.clone());
         state.is_requested = false;
-        self.publish_use(&state);
         self.opened.send_replace(opened + 1);
         Some((connection, leader))
     }

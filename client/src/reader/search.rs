@@ -269,7 +269,7 @@ impl Search {
     /// Reports the failover, if the connection has worked and then failed.
     pub(super) fn on_removed(&mut self, connection: &Connection) {
         self.avoid.take_if(|address| *address == connection.target.address);
-        match &*connection.leaving.borrow() {
+        match &*connection.leaving().borrow() {
             None => self.restart(),
             Some(leaving) => {
                 if let Some(failure) = leaving.cause.failover()

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::keeper::probe::Probe;
+use crate::net::cluster::ClusterUse;
 use crate::net::dialer::STEADY;
 use crate::net::transport::Conn;
 use crate::net::wire::Attachment;
@@ -32,6 +33,7 @@ pub(in crate::keeper) struct OpenStream {
     /// Whether the previous stream was left because of [`Leaving::NoNewStreams`].
     pub(super) is_replacement: bool,
     pub(super) _receiver: AbortOnDropHandle<()>,
+    pub(super) _cluster_use: ClusterUse,
 }
 
 /// Why the client is looking for another stream. It keeps using this one until that is open.
