@@ -197,6 +197,8 @@ impl RelayLink {
         match response.ok_or_else(no_response)? {
             Ok(response) => Ok(response.into_inner()),
             Err(status) if is_from_leader(&status) => Err(without_metadata(&status)),
+            // During a rolling upgrade, the leader may lack a method that this server has.
+            Err(status) if status.code() == Code::Unimplemented => Err(status::leader_too_old()),
             // The caller's deadline has expired. That does not mean that the connection, which
             // other calls share, is broken.
             Err(status) if matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) => {
@@ -306,6 +308,47 @@ mod tests {
     use http_body_util::StreamBody;
 
     use super::*;
+    use crate::net::TcpNet;
+    use crate::peers::identity::{Boot, ClusterId, Identity, PeerGuard};
+    use crate::peers::links::PeerLinks;
+    use crate::store::{Store, StoreOptions};
+
+    fn link_to(peer_address: String, directory: &std::path::Path) -> RelayLink {
+        let options = StoreOptions { allow_volatile: true, ..StoreOptions::new(directory) };
+        let store = Store::open(options).expect("a new store opens");
+        let boot = Boot { count: 1, nonce: 1 };
+        let guard = PeerGuard::open(Identity { cluster: ClusterId([1; 16]), me: 1, boot }, store);
+        let links = PeerLinks::new(Arc::new(TcpNet), Duration::from_secs(60)).into();
+        RelayLink {
+            leader: (2, Member { peer_address, ..Member::default() }),
+            shared: Relays::new(ClusterLinks { links, guard: Arc::new(guard) }, false),
+            broken: CancellationToken::new(),
+            abandoned: CancellationToken::new(),
+        }
+    }
+
+    #[tokio::test]
+    async fn a_method_that_the_leader_lacks_fails_and_leaves_the_connection_open() {
+        let leader = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let address = leader.local_addr().expect("it is bound").to_string();
+        tokio::spawn(async move {
+            let (socket, _) = leader.accept().await.expect("a connection");
+            let mut connection = h2::server::handshake(socket).await.expect("HTTP/2");
+            while let Some(Ok((_, mut respond))) = connection.accept().await {
+                let response = Status::unimplemented("").into_http();
+                respond.send_response(response, true).expect("the stream is open");
+            }
+        });
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let link = link_to(address.clone(), directory.path());
+
+        let request = raftlock_proto::v1::LockRequest::default();
+        let send = async |leader, request| RaftLockClient::new(leader).lock(request).await;
+        let error = link.call(CallKind::Write, request, None, send).await.expect_err("no method");
+
+        assert_eq!(error.code(), Code::Unimplemented, "{error}");
+        assert!(link.shared.links.links.is_connected(Lane::Forward, &address));
+    }
 
     /// Returns the error of a `Lock` call whose response consists of the leader's headers, followed
     /// by `frame`.

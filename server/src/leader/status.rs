@@ -166,6 +166,12 @@ pub fn too_many_headers(max: usize, bytes_max: u32) -> Status {
         format!("the request exceeds the limit of {max} headers or {bytes_max} bytes of headers");
     with_reason(Code::ResourceExhausted, reason::MESSAGE_TOO_LARGE, message, None)
 }
+pub fn leader_too_old() -> Status {
+    Status::unimplemented(
+        "the leader runs a release without this method; nothing was executed. Upgrade all servers",
+    )
+}
+
 
 pub fn too_many_streams(max: usize) -> Status {
     let message = format!("this server has reached its limit of {max} session streams");
