@@ -98,6 +98,10 @@ pub const SHARED_CONNECTION_KEY: &str = "raftlock-shared-connection";
 /// leader to serve a watch.
 pub const BEHIND_KEY: &str = "behind";
 
+/// Key in the `ErrorInfo` metadata of [`reason::INVALID_ARGUMENT`]: the longest `wait_ms` that the
+/// cluster allows. Set if a `Lock` exceeds it.
+pub const WAIT_MS_MAX_KEY: &str = "wait_ms_max";
+
 /// Maximum encoded size of a `SessionRequest`, in bytes. One log batch has room for 16 requests of
 /// this size.
 pub const SESSION_REQUEST_BYTES_MAX: usize = 64 * 1024;

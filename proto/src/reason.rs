@@ -5,7 +5,8 @@
 //! between releases.
 
 /// `INVALID_ARGUMENT`. A field is missing, malformed or out of range. The message names the field
-/// and its valid range. Fix the request; do not retry it unchanged.
+/// and its valid range. Fix the request; do not retry it unchanged. If a `Lock` exceeds the limit
+/// on `wait_ms`, the `ErrorInfo` metadata has that limit in `wait_ms_max`.
 pub const INVALID_ARGUMENT: &str = "INVALID_ARGUMENT";
 /// `RESOURCE_EXHAUSTED`. The request is larger than 64 KiB or has too many headers. Send a smaller
 /// request; do not retry it unchanged.

@@ -12,6 +12,7 @@ use raftlock_proto::v1::{
 };
 use tonic::Code;
 use tonic::transport::Channel;
+use tonic_types::StatusExt;
 
 type Client = RaftLockClient<Channel>;
 
@@ -86,6 +87,30 @@ async fn each_operation_gets_the_result_of_its_unary_call_on_every_server() {
             ("invalid_argument", "INVALID_ARGUMENT")
         );
         assert!(invalid.message.contains("ttl_seconds"), "{invalid:?}");
+    }
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_wait_above_the_limit_is_rejected_with_that_limit_on_every_server() {
+    let cluster = TestCluster::start_with(3, |config| {
+        calm(config);
+        config.limits.wait_ms_max = 4_000;
+    })
+    .await;
+    for (at, wait_ms) in (0..3).flat_map(|at| [(at, 4_001), (at, i64::MAX)]) {
+        let mut client = cluster.client(at).await;
+        let request = LockRequest { wait_ms, ..lock("k", "ann") };
+
+        let error = client.lock(request.clone()).await.expect_err("rejected");
+        let metadata = error.get_details_error_info().expect("a reason").metadata;
+        assert_eq!(metadata.get("wait_ms_max").map(String::as_str), Some("4000"), "{error}");
+
+        let operations = vec![Operation::Lock(request); 2];
+        for outcome in batch::outcomes(&mut client, operations).await.expect("a response") {
+            let Outcome::Error(error) = outcome else { panic!("{outcome:?}") };
+            assert_eq!(error.metadata["wait_ms_max"], "4000");
+        }
     }
     cluster.end().await;
 }

@@ -10,7 +10,7 @@ use lock_table::{
 use raftlock_proto::v1;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::abandon::{Abandon, WaitKind, is_from_gateway};
 use super::calls::{OUTCOME_WAIT, revoked, unexpected};
@@ -52,9 +52,28 @@ impl LocalLeader {
         let response =
             tokio::time::timeout(limit, self.lock_or_wait(request, wait, &mut abandon)).await;
         abandon.skip_delay();
-        let response = response.map_err(|_| status::outcome_unknown())??;
+        let response = response.map_err(|_| status::outcome_unknown())?;
+        let response = response.map_err(|error| self.with_wait_limit(error, wait))?;
         abandon.disarm();
         Ok(response)
+    }
+
+    /// If the call was rejected as invalid and its wait exceeds the limit, names that limit.
+    fn with_wait_limit(&self, error: Status, wait: Duration) -> Status {
+        if error.code() != Code::InvalidArgument {
+            return error;
+        }
+
+        let configured = self
+            .raft
+            .machine()
+            .read_unsynchronized(|table| Some(table.settings()?.limits.wait_ms_max));
+        let limit = configured.unwrap_or(u64::MAX).min(convert::WAIT_MS_CEILING as u64);
+        if wait > Duration::from_millis(limit) {
+            status::wait_too_long(&error, limit)
+        } else {
+            error
+        }
     }
 
     /// Proposes the command, and proposes it again with the remaining wait time in two cases:

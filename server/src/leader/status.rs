@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use lock_table::Rejection;
 use raftlock_proto::v1::OpError;
-use raftlock_proto::{BEHIND_KEY, SESSION_REQUEST_BYTES_MAX, reason};
+use raftlock_proto::{BEHIND_KEY, SESSION_REQUEST_BYTES_MAX, WAIT_MS_MAX_KEY, reason};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
@@ -39,7 +39,18 @@ pub fn with_reason(
     message: impl Into<String>,
     retry: Option<Duration>,
 ) -> Status {
-    let mut details = ErrorDetails::with_error_info(reason, DOMAIN, HashMap::new());
+    with_metadata(code, reason, message, retry, HashMap::new())
+}
+
+/// Like [`with_reason`], with entries for the metadata of its `ErrorInfo`.
+pub fn with_metadata(
+    code: Code,
+    reason: &str,
+    message: impl Into<String>,
+    retry: Option<Duration>,
+    metadata: impl IntoIterator<Item = (String, String)>,
+) -> Status {
+    let mut details = ErrorDetails::with_error_info(reason, DOMAIN, HashMap::from_iter(metadata));
     if let Some(delay) = retry {
         details.set_retry_info(Some(delay));
     }
@@ -90,11 +101,15 @@ pub fn not_serving(what: &str) -> Status {
 
 /// This server cannot serve a watch from its own lock table.
 pub fn too_far_behind() -> Status {
-    let metadata = HashMap::from([(BEHIND_KEY.to_owned(), "true".to_owned())]);
-    let mut details = ErrorDetails::with_error_info(reason::NOT_SERVING, DOMAIN, metadata);
-    details.set_retry_info(Some(ELECTION_WAIT));
     let message = "server unavailable: too far behind the leader";
-    Status::with_error_details(Code::Unavailable, message, details)
+    let metadata = [(BEHIND_KEY.to_owned(), "true".to_owned())];
+    with_metadata(Code::Unavailable, reason::NOT_SERVING, message, Some(ELECTION_WAIT), metadata)
+}
+
+/// Adds the cluster's limit to the rejection of a `Lock` call whose `wait_ms` exceeds it.
+pub fn wait_too_long(rejection: &Status, wait_ms_max: u64) -> Status {
+    let metadata = [(WAIT_MS_MAX_KEY.to_owned(), wait_ms_max.to_string())];
+    with_metadata(rejection.code(), reason::INVALID_ARGUMENT, rejection.message(), None, metadata)
 }
 
 pub fn outcome_unknown() -> Status {
@@ -151,6 +166,12 @@ pub fn no_client_port() -> Status {
     )
 }
 
+pub fn leader_too_old() -> Status {
+    Status::unimplemented(
+        "the leader runs a release without this method; nothing was executed. Upgrade all servers",
+    )
+}
+
 pub fn too_large() -> Status {
     let message = format!("the message exceeds the limit of {SESSION_REQUEST_BYTES_MAX} bytes");
     with_reason(Code::ResourceExhausted, reason::MESSAGE_TOO_LARGE, message, None)
@@ -166,12 +187,6 @@ pub fn too_many_headers(max: usize, bytes_max: u32) -> Status {
         format!("the request exceeds the limit of {max} headers or {bytes_max} bytes of headers");
     with_reason(Code::ResourceExhausted, reason::MESSAGE_TOO_LARGE, message, None)
 }
-pub fn leader_too_old() -> Status {
-    Status::unimplemented(
-        "the leader runs a release without this method; nothing was executed. Upgrade all servers",
-    )
-}
-
 
 pub fn too_many_streams(max: usize) -> Status {
     let message = format!("this server has reached its limit of {max} session streams");

@@ -63,6 +63,15 @@ async fn waiters(address: &str) -> Value {
 }
 
 #[tokio::test]
+async fn a_batch_error_has_the_limit_on_waits() {
+    let cluster = Processes::start(1, &[]).await;
+    let too_long = json!({ "resourceId": "k", "clientId": "ann", "waitMs": 600_001 });
+    let body = json!({ "operations": [{ "lock": too_long }] });
+    let response = call(&cluster.servers[0].listen, "Batch", body).await;
+    assert_eq!(response["results"][0]["error"]["metadata"]["wait_ms_max"], "600000", "{response}");
+}
+
+#[tokio::test]
 async fn a_batch_streams_its_results_as_they_become_known() {
     let processes = Processes::start(1, &[]).await;
     let address = &processes.servers[0].listen;

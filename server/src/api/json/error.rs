@@ -92,11 +92,16 @@ pub fn as_json(status: &Status) -> Value {
 pub fn as_batch_error(status: &Status) -> BatchError {
     let retry =
         status.get_details_retry_info().and_then(|info| info.retry_delay).unwrap_or_default();
+    let (reason, metadata) = status
+        .get_details_error_info()
+        .map(|info| (info.reason, info.metadata))
+        .unwrap_or_default();
     BatchError {
         code: connect_code(status.code()).0.to_owned(),
         message: status.message().to_owned(),
-        reason: status.get_details_error_info().map(|info| info.reason).unwrap_or_default(),
+        reason,
         retry_after_ms: retry.as_nanos().div_ceil(1_000_000) as u64,
+        metadata: metadata.into_iter().collect(),
     }
 }
 
@@ -105,7 +110,7 @@ pub fn of_batch_error(error: BatchError) -> Status {
     let mut codes = (Code::Cancelled as i32..=Code::Unauthenticated as i32).map(Code::from_i32);
     let code = codes.find(|code| connect_code(*code).0 == error.code).unwrap_or(Code::Unknown);
     let retry = (error.retry_after_ms > 0).then(|| Duration::from_millis(error.retry_after_ms));
-    crate::leader::status::with_reason(code, &error.reason, error.message, retry)
+    crate::leader::status::with_metadata(code, &error.reason, error.message, retry, error.metadata)
 }
 
 /// Builds one entry of an error's `details`. The content appears twice: as protobuf in `value`, for
