@@ -88,7 +88,7 @@ pub struct Config {
     /// them: DNS may not list them all yet.
     pub bootstrap_expect: Option<usize>,
     /// The target number of voters in a cluster that this server bootstraps. Must be odd: 3 voters
-    /// tolerate one failure, 5 tolerate two.
+    /// tolerate one failure, 5 tolerate two. The default, 0, selects [`Config::default_voters`].
     pub voters: u32,
     /// Lead only when no other server can. Use this for a tiebreaker in a distant region.
     pub last_resort_leader: bool,
@@ -218,7 +218,7 @@ impl Config {
             cluster_name: "raftlock".to_owned(),
             seeds: Vec::new(),
             bootstrap_expect: None,
-            voters: VOTERS_DEFAULT,
+            voters: 0,
             last_resort_leader: false,
             limits: Limits::standard(),
             default_ttl: Duration::from_secs(30),
@@ -243,6 +243,11 @@ impl Config {
         let expected = self.bootstrap_expect.unwrap_or_default().min(VOTERS_MAX as usize) as u32;
         let servers = expected.max(VOTERS_DEFAULT);
         if servers % 2 == 1 { servers } else { servers - 1 }
+    }
+
+    /// The number of voters in a cluster that this server bootstraps.
+    pub(crate) fn target_voters(&self) -> u32 {
+        if self.voters == 0 { self.default_voters() } else { self.voters }
     }
 
     /// Validates the configuration. The error names the invalid setting.
@@ -307,7 +312,7 @@ impl Config {
             }
         }
 
-        if self.voters.is_multiple_of(2) || self.voters > VOTERS_MAX {
+        if self.target_voters().is_multiple_of(2) || self.voters > VOTERS_MAX {
             return wrong(
                 "voters",
                 format!("must be odd and at most {VOTERS_MAX}, got {}", self.voters),
@@ -510,6 +515,15 @@ mod tests {
         let mut config = Config::new("n1", "data");
         change(&mut config);
         config.validate().err().map(|error| error.field)
+    }
+
+    #[test]
+    fn all_expected_servers_vote_unless_the_number_of_voters_is_set() {
+        let expecting =
+            |servers| Config { bootstrap_expect: Some(servers), ..Config::new("n1", "data") };
+        let voters = [1, 3, 5, 6, 7, 8, 9, 64].map(|servers| expecting(servers).target_voters());
+        assert_eq!(voters, [5, 5, 5, 5, 7, 7, 9, 9]);
+        assert_eq!(Config { voters: 3, ..expecting(7) }.target_voters(), 3);
     }
 
     #[test]

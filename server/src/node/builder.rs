@@ -50,7 +50,6 @@ use crate::system::host::host_name;
 pub struct NodeBuilder {
     config: Config,
     name: Option<String>,
-    voters: Option<u32>,
     environment: Environment,
 }
 
@@ -60,7 +59,7 @@ impl Node {
         let mut config = Config::new("", "");
         config.public_port = false;
         config.peer_listen.clear();
-        NodeBuilder { config, name: None, voters: None, environment: Environment::default() }
+        NodeBuilder { config, name: None, environment: Environment::default() }
     }
 }
 
@@ -186,9 +185,10 @@ impl NodeBuilder {
     }
 
     /// Sets the target number of voters in a cluster that this server bootstraps. Must be odd: 3
-    /// voters tolerate one failure, 5 tolerate two. Default: 5, or a larger `bootstrap_expect`.
+    /// voters tolerate one failure, 5 tolerate two. The default, 0, selects 5, or a larger
+    /// `bootstrap_expect`.
     pub fn voters(mut self, voters: u32) -> NodeBuilder {
-        self.voters = Some(voters);
+        self.config.voters = voters;
         self
     }
 
@@ -289,8 +289,6 @@ impl NodeBuilder {
         if config.data_dir.as_os_str().is_empty() {
             return missing("data_dir");
         }
-
-        config.voters = self.voters.unwrap_or(config.default_voters());
 
         // Several servers may run on one host: the port tells them apart.
         let port = config.peer_listen.rsplit_once(':').map_or("", |(_, port)| port);

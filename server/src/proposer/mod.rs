@@ -376,7 +376,7 @@ impl Proposer {
             return;
         }
 
-        let settings = Settings { limits: config.limits.clone(), voters: config.voters };
+        let settings = Settings { limits: config.limits.clone(), voters: config.target_voters() };
         let token_start = before_serving::above_earlier_tokens(config.token_floor, clock);
         let command = Command::Configure { settings, token_start };
         let batch = Batch { commands: vec![command], ..Batch::new(0) };

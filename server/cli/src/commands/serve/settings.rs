@@ -217,6 +217,10 @@ impl ServeSettings {
             |list: Vec<String>| list.into_iter().map(trimmed).filter(|item| !item.is_empty());
         let jwks = self.jwks.map(|list| items(list).map(|keys| keys.parse()).collect());
         let jwks = jwks.transpose().map_err(|problem| ConfigError { field: "jwks", problem })?;
+        // In `Config`, 0 selects the default, which is not what this user has asked for.
+        if self.voters == Some(0) {
+            return Err(ConfigError { field: "voters", problem: "must be odd, got 0".to_owned() });
+        }
 
         set(&mut config.node_name, self.node_name);
         set(&mut config.data_dir, self.data_dir);
@@ -323,7 +327,6 @@ pub fn layered(
     config.http_listen = HttpListen::DefaultIfFree;
     // The standard library honors CPU affinity and the CPU quota of a control group.
     config.threads = default_threads(std::thread::available_parallelism().map_or(1, usize::from));
-    let voters = flags.voters.or(file.voters);
     file.lay_over(&mut config).map_err(invalid)?;
 
     let name = if flags.node_name.is_none() { compose.node_name()? } else { None };
@@ -331,7 +334,6 @@ pub fn layered(
     let hosts = hosts.unwrap_or_default();
     from_compose(name, &hosts).lay_over(&mut config).map_err(invalid)?;
     flags.lay_over(&mut config).map_err(invalid)?;
-    config.voters = voters.unwrap_or(config.default_voters());
 
     // Advertise this server's host from CLUSTER_NODES, if it is listed there. A container's own
     // host name may be a random ID, which other hosts cannot resolve and which changes when the
@@ -382,14 +384,9 @@ mod tests {
     }
 
     #[test]
-    fn all_expected_servers_vote_unless_the_number_of_voters_is_set() {
-        let voters = |text: &str| {
-            let flags = ServeSettings::default();
-            layered(file(text), &ComposeEnv::default(), flags, "host").expect("valid").voters
-        };
-        let expecting = |servers| voters(&format!("bootstrap-expect = {servers}"));
-        assert_eq!([1, 3, 5, 6, 7, 8, 9, 64].map(expecting), [5, 5, 5, 5, 7, 7, 9, 9]);
-        assert_eq!(voters("bootstrap-expect = 7\nvoters = 3"), 3);
+    fn zero_voters_are_rejected() {
+        let flags = ServeSettings::default();
+        assert!(layered(file("voters = 0"), &ComposeEnv::default(), flags, "host").is_err());
     }
 
     #[test]
