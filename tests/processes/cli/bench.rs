@@ -73,6 +73,28 @@ fn the_mixed_workload_runs_every_kind_of_operation() {
     assert!(rows[0]["ops"].as_u64() >= Some(100), "every kind of operation ran: {}", rows[0]);
 }
 
+/// Runs a workload on its own servers, and checks that it has measured something.
+fn assert_measures(workload: &str, arguments: &[&str]) {
+    let dir = tempdir_on_disk();
+    let mut command = raftlock(["bench", workload, "--json"]);
+    command.args(arguments).current_dir(dir.path());
+    let rows = lines(&finish(command).exits(0).stdout);
+    assert_eq!(rows[0]["workload"], workload);
+    assert!(rows.iter().all(|row| row["ops"].as_u64() > Some(0)), "{rows:?}");
+}
+
+#[test]
+fn the_shared_workload_runs() {
+    assert_measures("shared", &["--clients=4", "--secs=1", "--local=1"]);
+}
+
+#[test]
+fn the_workloads_with_many_sessions_or_waiters_run() {
+    for workload in ["expire", "sessions", "waiters"] {
+        assert_measures(workload, &["--clients=20", "--secs=1", "--local=1"]);
+    }
+}
+
 #[test]
 fn incompatible_arguments_are_rejected() {
     for (arguments, text) in [
