@@ -42,8 +42,8 @@ import java.util.logging.Logger;
 import java.util.stream.Stream;
 
 /**
- * Connects this client to the conformance suite (tests/conformance/suite). Reads
- * commands from stdin, and writes events to stdout.
+ * Connects this client to the conformance suite (tests/conformance/suite). Reads commands from
+ * stdin, and writes events to stdout.
  */
 public final class Driver {
     private static final PrintStream OUT = new PrintStream(System.out, true, UTF_8);
