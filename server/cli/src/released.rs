@@ -21,11 +21,9 @@ fn the_command_line_is_backward_compatible() {
         }),
     );
     // The defaults of `serve` are in `Config`, not in the parser.
-    lines.extend(
-        format!("{:#?}", Config::new("NAME", "FOLDER"))
-            .lines()
-            .map(|line| format!("serve: {}", line.trim())),
-    );
+    let mut config = Config::new("NAME", "FOLDER");
+    config.voters = config.default_voters();
+    lines.extend(format!("{config:#?}").lines().map(|line| format!("serve: {}", line.trim())));
     lines.push(format!("run, once and elect: the TTL is, by default, {:?}", raftlock::DEFAULT_TTL));
     keeps("command-line", lines);
 }
