@@ -24,7 +24,7 @@ import (
 )
 
 // Version is the version of this package.
-const Version = "0.3.0"
+const Version = "0.4.0"
 
 // Client is a client for one RaftLock cluster. It is safe for concurrent use. Create one with
 // [New].

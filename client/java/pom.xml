@@ -4,7 +4,7 @@
 
   <groupId>raftlock</groupId>
   <artifactId>raftlock</artifactId>
-  <version>0.3.0</version>
+  <version>0.4.0</version>
 
   <name>RaftLock</name>
   <description>Client for RaftLock: distributed locks with automatic lease renewal, failover and fencing tokens.</description>

@@ -6,4 +6,4 @@ images:
   - name: raftlock
     # Replace with the image in your registry.
     newName: registry.example.com/raftlock
-    newTag: 0.3.0
+    newTag: 0.4.0

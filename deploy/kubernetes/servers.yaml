@@ -60,7 +60,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: raftlock
-          image: "raftlock:0.3.0"
+          image: "raftlock:0.4.0"
           args:
             - serve
             - --seeds=raftlock-peers

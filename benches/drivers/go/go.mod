@@ -2,6 +2,6 @@ module load
 
 go 1.24
 
-require raftlock v0.3.0
+require raftlock v0.4.0
 
 replace raftlock => ../../../client/go

@@ -4,7 +4,7 @@ import java.time.Duration;
 
 /**
  * A lock, a cron job and leader election. Set RAFTLOCK_ENDPOINTS, then run: java -cp
- * raftlock-0.3.0.jar Service.java
+ * raftlock-0.4.0.jar Service.java
  */
 public class Service {
     public static void main(String[] arguments) throws InterruptedException {
