@@ -11,7 +11,8 @@
 //!
 //! ```sh
 //! cargo add --git $GIT --rev $COMMIT raftlock    # the repository's URL, and a commit hash
-//! cargo add anyhow chrono croner@5 tokio --features tokio/full
+//! cargo add anyhow jiff tokio --features tokio/full
+//! cargo add croner@5 --no-default-features --features std,jiff
 //! sed -i.bak '/scheduler_demo/d' src/main.rs     # deletes the demo's lines
 //! ```
 
@@ -21,8 +22,9 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use anyhow::Result;
-use chrono::{DateTime, Utc};
 use croner::Cron;
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
 use raftlock::{Client, LockGuard, Schedule};
 
 /// The job's schedule. The first of the six fields is seconds: `0 0 2 * * *` is 02:00 UTC
@@ -48,13 +50,14 @@ const TTL: Duration = Duration::from_secs(5);
 async fn schedule(client: &Client) -> Result<()> {
     let cron = Cron::from_str(CRON)?;
     loop {
-        let due = cron.find_next_occurrence(&Utc::now(), false)?;
-        let until_due = (due - Utc::now()).to_std().unwrap_or_default();
-        tokio::time::sleep(until_due).await;
+        let now = Timestamp::now();
+        let due =
+            cron.find_next_occurrence(&now.to_zoned_datetime(TimeZone::UTC), false)?.timestamp();
+        tokio::time::sleep(now.duration_until(due).try_into()?).await;
 
         // All runs use the same lock name, which keeps them from overlapping.
         let lock = client.lock("report").ttl(TTL);
-        let schedule = Schedule::every(PERIOD).started_at(due.into());
+        let schedule = Schedule::every(PERIOD).started_at(due.try_into()?);
         let run = lock.every(schedule, async move |guard| job(guard, due).await);
         if let Err(error) = run.await {
             eprintln!("the report of {due}: {error:#}");
@@ -65,7 +68,7 @@ async fn schedule(client: &Client) -> Result<()> {
 /// Replace this body with your job, which is canceled if the lock is lost. Pass blocking work to
 /// `guard.run_blocking`. A run can be repeated, so make the job idempotent, and send the fencing
 /// token with its writes.
-async fn job(guard: &LockGuard, due: DateTime<Utc>) -> Result<()> {
+async fn job(guard: &LockGuard, due: Timestamp) -> Result<()> {
     let scheduler = std::process::id();
     println!(
         "scheduler {scheduler} is running the report of {due}, with fencing token {}",

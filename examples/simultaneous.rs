@@ -24,16 +24,17 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use chrono::{Local, NaiveTime, TimeDelta};
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser, value_parser};
+use jiff::civil::Time;
+use jiff::{SignedDuration, ToSpan, ZonedDateTime};
 use raftlock_server::{Coordinator, CoordinatorError, Node};
 
 const KEY: &str = "example-key";
 
 /// A start time less than this far in the past still means today, so a late process starts
 /// immediately.
-const LATE_LIMIT: TimeDelta = TimeDelta::minutes(1);
+const LATE_LIMIT: SignedDuration = SignedDuration::from_mins(1);
 
 /// Acquires the lock, holds it until the lease expires, and repeats.
 async fn contend(me: &Me, coordinator: &Coordinator) -> Result<()> {
@@ -119,22 +120,28 @@ async fn take_part(me: &Me, coordinator: &Coordinator) -> Result<()> {
 }
 
 /// The time until the local clock shows `start`. Leases do not depend on this clock.
-fn until(start: NaiveTime) -> Duration {
-    let now = Local::now();
-    let on_day =
-        |days| (now.date_naive() + TimeDelta::days(days)).and_time(start).and_local_timezone(Local);
+fn until(start: Time) -> Duration {
+    let now = ZonedDateTime::now();
+    let until_start_in = |days: i32| {
+        let local = (now.date() + days.days()).to_datetime(start);
+        let start = now.time_zone().to_ambiguous_timestamp(local).later().ok()?;
+        Some(now.timestamp().duration_until(start))
+    };
 
-    // Shortly after midnight, `start` may refer to late yesterday. On the day when daylight saving
-    // time begins, `start` may not exist.
-    let mut ahead = (-1..=2).filter_map(|days| Some(on_day(days).latest()? - now));
-    let next = ahead.find(|ahead| *ahead > -LATE_LIMIT);
-    next.and_then(|ahead| ahead.to_std().ok()).unwrap_or_default()
+    // Shortly after midnight, `start` may refer to late yesterday.
+    let next = (-1..=1).filter_map(until_start_in).find(|ahead| *ahead > -LATE_LIMIT);
+    next.and_then(|ahead| ahead.try_into().ok()).unwrap_or_default()
+}
+
+/// Unlike `Time::from_str`, accepts an hour with one digit.
+fn parse_time(text: &str) -> Result<Time, jiff::Error> {
+    Time::strptime("%H:%M", text).or_else(|_| Time::strptime("%H:%M:%S%.f", text))
 }
 
 /// The settings of this process, and the name with which it prefixes its output.
 struct Me {
     name: String,
-    start: NaiveTime,
+    start: Time,
     ttl: Duration,
     renew_after: Duration,
     every: Duration,
@@ -155,7 +162,8 @@ struct Args {
     seeds: String,
     /// Local start time, as HH:MM or HH:MM:SS. A time more than a minute in the past
     /// means tomorrow.
-    start: NaiveTime,
+    #[arg(value_parser = parse_time)]
+    start: Time,
     /// The lock's TTL, in seconds.
     #[arg(
         long,

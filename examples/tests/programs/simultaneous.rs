@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
-use chrono::{DateTime, Local, SubsecRound};
+use jiff::{Unit, ZonedDateTime};
 
 use crate::run;
 use raftlock_testing::PATIENCE;
@@ -33,7 +33,7 @@ struct Terminals {
     processes: Vec<Option<Child>>,
     names: Vec<String>,
     /// The time at which all processes request the lock.
-    start: DateTime<Local>,
+    start: ZonedDateTime,
     lines: Receiver<Line>,
     /// All lines so far, for the message of a failed test.
     transcript: Vec<String>,
@@ -45,7 +45,7 @@ impl Terminals {
     fn start(how: Formation, order: [usize; 3], flags: &[&str]) -> Terminals {
         let ports = FreePorts::take(3);
         let names = ports.addresses.clone();
-        let start = (Local::now() + Duration::from_secs(5)).trunc_subsecs(0);
+        let start = (ZonedDateTime::now() + Duration::from_secs(5)).round(Unit::Second).unwrap();
         let (sender, lines) = channel();
         let mut terminals = Terminals {
             processes: vec![None, None, None],
@@ -62,7 +62,7 @@ impl Terminals {
                 Formation::Together => terminals.names.join(","),
             };
             command
-                .args([&terminals.names[who], &seeds, &start.format("%T").to_string()])
+                .args([&terminals.names[who], &seeds, &terminals.start.strftime("%T").to_string()])
                 .args(flags)
                 .stdout(Stdio::piped());
             if how == Formation::Together {
@@ -195,7 +195,8 @@ fn expires_after_a_kill(how: Formation) {
     three.wait_for_waiters(winner, &others);
     three.signal(winner, libc::SIGKILL);
     let (next, higher) = three.winner();
-    let waited = (Local::now() - three.start).to_std().expect("they have started");
+    let waited = Duration::try_from(ZonedDateTime::now().duration_since(&three.start))
+        .expect("they have started");
     assert!(next != winner && higher > token);
     assert!(waited > ttl, "{waited:?}: a lease never ends early");
 }
@@ -229,7 +230,7 @@ fn after_joining_a_seed_a_killed_holders_lock_expires() {
 fn a_start_time_in_the_past_means_tomorrow() {
     let ports = FreePorts::take(1);
     let address = ports.addresses[0].as_str();
-    let earlier = (Local::now() - Duration::from_secs(300)).format("%T").to_string();
+    let earlier = (ZonedDateTime::now() - Duration::from_secs(300)).strftime("%T").to_string();
     let mut command = Command::new(run::built("simultaneous"));
     let mut process =
         command.args([address, address, &earlier]).stdout(Stdio::piped()).spawn().unwrap();

@@ -5,7 +5,7 @@
 use std::net::TcpListener;
 use std::thread;
 
-use chrono::DateTime;
+use jiff::Timestamp;
 use raftlock::Client;
 use serde_json::Value;
 
@@ -16,7 +16,7 @@ fn server_with_history() -> Server {
 }
 
 fn utc(unix_ms: i64, format: &str) -> String {
-    DateTime::from_timestamp_millis(unix_ms).expect("a time").format(format).to_string()
+    Timestamp::from_millisecond(unix_ms).expect("a time").strftime(format).to_string()
 }
 
 fn holds(server: &Server, flags: &[&str]) -> Vec<Value> {

@@ -2,15 +2,22 @@
 
 use std::ops::RangeInclusive;
 
-use chrono::{DateTime, NaiveDateTime};
+use jiff::civil::{self, DateTime};
+use jiff::fmt::strtime;
+use jiff::tz::Offset;
 
 use super::values;
 use crate::output::durations::unix_ms;
 
 const DAY_MS: i64 = 24 * 3600 * 1000;
 
+const UNIX_EPOCH: DateTime = civil::date(1970, 1, 1).at(0, 0, 0, 0);
+
 const WITH_SECONDS: &str = "%Y-%m-%d %H:%M:%S%.f";
 const WITHOUT_SECONDS: &str = "%Y-%m-%d %H:%M";
+
+/// What may follow a time: nothing, `Z`, `+0100`, and `+01:00` or `+01`.
+const OFFSETS: [&str; 4] = ["", "Z", "%z", "%:::z"];
 
 /// A date, a date and time, a time of day, or a duration before now. Returns Unix time in
 /// milliseconds.
@@ -66,7 +73,7 @@ fn date_and_time(text: &str) -> Option<i64> {
 }
 
 fn in_format(text: &str, format: &str) -> Option<i64> {
-    // chrono would read `26-03-02` as the year 26.
+    // jiff would read `26-03-02` as the year 26.
     if !text.get(..4)?.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
@@ -75,10 +82,13 @@ fn in_format(text: &str, format: &str) -> Option<i64> {
     let text = text.to_uppercase().replace(',', ".");
     let text = text.trim_end_matches("UTC").trim_end().replacen('T', " ", 1);
 
-    let with_offset =
-        DateTime::parse_from_str(&text, &format!("{format} %#z")).map(|time| time.to_utc());
-    let in_utc = |_| NaiveDateTime::parse_from_str(&text, format).map(|time| time.and_utc());
-    Some(with_offset.or_else(in_utc).ok()?.timestamp_millis())
+    let with_offset = |offset| strtime::parse(format!("{format} {offset}").trim_end(), &text).ok();
+    let parsed = OFFSETS.into_iter().find_map(with_offset)?;
+
+    // Not a `Timestamp`, whose range excludes 9999-12-31.
+    let local = parsed.to_datetime().ok()?.duration_since(UNIX_EPOCH);
+    let offset = parsed.offset().unwrap_or(Offset::UTC).duration_since(Offset::UTC);
+    i64::try_from((local - offset).as_millis()).ok()
 }
 
 #[cfg(test)]
@@ -104,6 +114,8 @@ mod tests {
         assert_eq!(ago("0"), Ok(0));
         assert_eq!(ago("0.5"), Ok(500));
         assert_eq!(ago("05m"), Ok(300_000));
+        assert_eq!(ago("2026-3-2 9:00"), Ok(HOUR));
+        assert_eq!(parse_at("9999-12-31", NOW), Ok(253_402_214_400_000));
     }
 
     #[test]
