@@ -9,9 +9,7 @@ import (
 	"encoding/base64"
 	"encoding/binary"
 	"errors"
-	"regexp"
 	"slices"
-	"strconv"
 	"time"
 )
 
@@ -32,10 +30,6 @@ const (
 // errAgain means that a request left no lock held, and that a retry with a new request ID may
 // succeed.
 var errAgain = errors.New("retry with a new request ID")
-
-// lowerWaitMax matches the error from a cluster whose wait_ms_max limit was lowered. It does not
-// match a limit of 0, which forbids waiting.
-var lowerWaitMax = regexp.MustCompile(`wait_ms.* at most ([1-9]\d{0,5}) `)
 
 // acquisition is the state of one call that acquires one or more locks.
 type acquisition struct {
@@ -271,25 +265,12 @@ func (q *acquisition) askForLock(
 	for {
 		most := cmp.Or(time.Duration(s.waitMax.Load()), waitMax)
 		a, err := q.askToWait(e, conn, r, most)
-		lower := allowedWait(err)
+		lower := refusal(err).waitMax
 		if lower == 0 || lower >= most {
 			return a, err
 		}
 		s.waitMax.Store(int64(lower))
 	}
-}
-
-// allowedWait returns the maximum wait stated in err, or 0 if there is none.
-func allowedWait(err error) time.Duration {
-	if err == nil {
-		return 0
-	}
-	words := lowerWaitMax.FindStringSubmatch(refusal(err).Message)
-	if words == nil {
-		return 0
-	}
-	ms, _ := strconv.Atoi(words[1]) // six digits at most
-	return time.Duration(ms) * time.Millisecond
 }
 
 // askToWait sends r as one long poll of a wait that may last up to most.

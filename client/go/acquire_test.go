@@ -3,8 +3,10 @@ package raftlock
 import (
 	"context"
 	"errors"
+	"fmt"
 	"math"
 	"net"
+	"net/http"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -159,16 +161,41 @@ func TestBurstIsPacedAndWaitsHoldNobodyUp(t *testing.T) {
 	mustLock(t, client)
 }
 
+// waitTooLong rejects a Lock like a cluster whose wait_ms_max is limit.
+func waitTooLong(limit string) func(call) string {
+	const response = `{"code":"invalid_argument","details":[{"debug":{"metadata":{"wait_ms_max":%q}}}]}`
+	return status(http.StatusBadRequest, fmt.Sprintf(response, limit))
+}
+
 func TestLoweredLimitOfWaitsIsKept(t *testing.T) {
 	t.Parallel()
-	tooLong := refuse("invalid_argument", "", "wait_ms: is 600000, at most 2000 are allowed", "")
-	f := serve(t, script{"Lock": inTurn(tooLong, say(granted), tooLong)})
-	client := connect(t, f)
-	mustLock(t, client, Wait(endless))
-	_, err := client.Lock(t.Context(), "b")
-	wantError(t, err, ErrInvalid) // the error is final, because it does not state a lower limit
-	for _, times := range [][2]int64{{600_000, 3000}, {2000, 1000}, {2000, 1000}} {
-		c := next(t, f.seen["Lock"])
-		want(t, [2]int64{c.WaitMs, c.AnswerMs}, times)
+	for name, batch := range map[string]func(call) string{
+		"batch": nil,
+		"unary": status(http.StatusNotFound, ""),
+	} {
+		t.Run(name, func(t *testing.T) {
+			tooLong := waitTooLong("2000")
+			f := serve(t, script{"Batch": batch, "Lock": inTurn(tooLong, say(granted), tooLong)})
+			client := connect(t, f)
+			mustLock(t, client, Wait(endless))
+
+			// This error is final, because it does not state a lower limit.
+			_, err := client.Lock(t.Context(), "b")
+			wantError(t, err, ErrInvalid)
+
+			for _, times := range [][2]int64{{600_000, 3000}, {2000, 1000}, {2000, 1000}} {
+				c := next(t, f.seen["Lock"])
+				want(t, [2]int64{c.WaitMs, c.AnswerMs}, times)
+			}
+		})
 	}
+}
+
+func TestAWaitFailsIfTheClusterForbidsWaiting(t *testing.T) {
+	t.Parallel()
+	f := serve(t, script{"Lock": waitTooLong("0")})
+
+	_, err := connect(t, f).Lock(t.Context(), "a")
+	wantError(t, err, ErrInvalid)
+	want(t, len(f.seen["Lock"]), 1)
 }

@@ -56,6 +56,7 @@ type batchResult struct {
 	Error  *struct {
 		Code, Message, Reason string
 		RetryAfterMs          uint64 `json:"retryAfterMs,string"`
+		Metadata              errorMetadata
 	} `json:"error"`
 }
 
@@ -228,11 +229,13 @@ func (b *batcher) receive(f *flight, body io.Reader, ops []*operation) error {
 func (b *batcher) deliver(op *operation, result batchResult) bool {
 	if e := result.Error; e != nil {
 		delayMs := min(e.RetryAfterMs, uint64(retryDelayMax.Milliseconds()))
-		delay := time.Duration(delayMs) * time.Millisecond
-		op.settle(
-			answer{},
-			&ServerError{Code: e.Code, Reason: e.Reason, Message: e.Message, retryDelay: delay},
-		)
+		op.settle(answer{}, &ServerError{
+			Code:       e.Code,
+			Reason:     e.Reason,
+			Message:    e.Message,
+			retryDelay: time.Duration(delayMs) * time.Millisecond,
+			waitMax:    e.Metadata.waitMax(),
+		})
 		return true
 	}
 	a := result.Lock

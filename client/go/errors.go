@@ -106,6 +106,7 @@ type ServerError struct {
 	Message string // a human-readable description
 
 	retryDelay time.Duration
+	waitMax    time.Duration // the limit that a Lock's wait has exceeded, or 0
 }
 
 // Error returns the code and the server's message.

@@ -10,6 +10,7 @@ import (
 	"io"
 	"log"
 	"log/slog"
+	"maps"
 	"net"
 	"net/http"
 	"net/http/httptest"
@@ -134,11 +135,8 @@ func (c call) split() string {
 				w := httptest.NewRecorder()
 				text := c.respond(strings.ToUpper(kind[:1])+kind[1:], call{request: r, http: c.http, writer: w})
 				if w.Code != http.StatusOK {
-					var failure wireError
-					json.Unmarshal([]byte(text), &failure)
-					e := refusal(failure.asError())
 					kind = "error"
-					text = fmt.Sprintf(`{"code":%q,"message":%q,"reason":%q,"retryAfterMs":"%d"}`, e.Code, e.Message, e.Reason, e.retryDelay.Milliseconds())
+					text = asBatchError(text)
 				}
 				outcome = result{w.Header().Get("Raftlock-Cluster-Id"), fmt.Sprintf(`{"results":[{"index":%d,%q:%s}]}`+"\n", index, kind, text)}
 			}()
@@ -153,6 +151,28 @@ func (c call) split() string {
 		c.flush(outcome.line)
 	}
 	return ""
+}
+
+// asBatchError converts the error of a unary call to a BatchError.
+func asBatchError(text string) string {
+	var unary struct {
+		Code, Message string
+		Details       []struct{ Debug map[string]any }
+	}
+	json.Unmarshal([]byte(text), &unary)
+
+	fields := map[string]any{"code": unary.Code, "message": unary.Message}
+	for _, detail := range unary.Details {
+		maps.Copy(fields, detail.Debug)
+	}
+	if given, found := fields["retryDelay"].(string); found {
+		delay, _ := time.ParseDuration(given)
+		fields["retryAfterMs"] = fmt.Sprint(delay.Milliseconds())
+		delete(fields, "retryDelay")
+	}
+
+	content, _ := json.Marshal(fields)
+	return string(content)
 }
 
 func (c call) flush(text string) {

@@ -192,9 +192,9 @@ class Server {
    * @param {import("./wire.js").Message} request
    * @param {import("./wire.js").Failure} failure
    */
-  adapt(request, { code, message }) {
+  adapt(request, { code, metadata }) {
     if (code !== "invalid_argument") return false;
-    const allowed = Number(/wait_ms.* at most (\d+) /.exec(message)?.[1]);
+    const allowed = Number(metadata?.wait_ms_max);
     const isLower = allowed > 0 && allowed < request.waitMs;
     if (isLower) this.waitMax = allowed;
     return isLower;

@@ -26,7 +26,14 @@ const REFUSALS = new Map([
 ]);
 
 /** @typedef {Record<string, any>} Message A message of raftlock.proto. */
-/** @typedef {{ code: string, message: string, reason?: string, retryDelay?: number }} Failure */
+/**
+ * @typedef {object} Failure
+ * @property {string} code
+ * @property {string} message
+ * @property {string} [reason]
+ * @property {number} [retryDelay]
+ * @property {Record<string, string>} [metadata]
+ */
 
 /**
  * Returns `undefined` if the text is not a JSON object.
@@ -54,7 +61,7 @@ function unavailable(message) {
  * @returns {Failure}
  */
 function toFailure({ code, message, details }) {
-  const { reason, retryDelay } = Object.assign(
+  const { reason, metadata, retryDelay } = Object.assign(
     {},
     ...[details].flat().map((detail) => detail?.debug),
   );
@@ -62,6 +69,7 @@ function toFailure({ code, message, details }) {
     code,
     message: String(message ?? code),
     reason,
+    metadata,
     retryDelay: Math.min(parseFloat(retryDelay) * 1000 || 0, RETRY_DELAY_MAX),
   };
 }
@@ -70,9 +78,15 @@ function toFailure({ code, message, details }) {
  * @param {Message} error A BatchError. Fields with default values may be omitted.
  * @returns {Failure}
  */
-function fromBatchError({ code = "unknown", message, reason, retryAfterMs }) {
+function fromBatchError({ code = "unknown", message, reason, metadata, retryAfterMs }) {
   const retryDelay = Math.min(Number(retryAfterMs) || 0, RETRY_DELAY_MAX);
-  return { code, message: String(message || code), reason: reason || undefined, retryDelay };
+  return {
+    code,
+    message: String(message || code),
+    reason: reason || undefined,
+    metadata,
+    retryDelay,
+  };
 }
 
 /** @param {unknown} error From a connection or a stream. */

@@ -61,24 +61,34 @@ describe("calls", TOGETHER, () => {
     );
   });
 
-  it("keeps to a lowered limit of waits", async (t) => {
-    const tooLong = {
-      code: "invalid_argument",
-      message: "wait_ms: is 600000, at most 2000 are allowed",
-    };
-    const { client, calls } = await fake(t, {
-      Lock: (_, count) => (count === 2 ? GRANT : tooLong),
+  const waitTooLong = (/** @type {string} */ limit) => ({
+    code: "invalid_argument",
+    details: [{ debug: { metadata: { wait_ms_max: limit } } }],
+  });
+
+  for (const [kind, batchResponse] of Object.entries({ batched: undefined, unary: NO_BATCH })) {
+    it(`keeps to a lowered limit of waits in ${kind} calls`, async (t) => {
+      const { client, calls } = await fake(t, {
+        Batch: () => batchResponse,
+        Lock: (_, count) => (count === 2 ? GRANT : waitTooLong("2000")),
+      });
+      await client.lock("a");
+      await assert.rejects(client.lock("b"), InvalidArgument);
+      assert.deepEqual(
+        calls.Lock.map(({ waitMs, answerMs }) => [waitMs, answerMs]),
+        [
+          [600_000, 3000],
+          [2000, 1000],
+          [2000, 1000],
+        ],
+      );
     });
-    await client.lock("a");
-    await assert.rejects(client.lock("b"), InvalidArgument);
-    assert.deepEqual(
-      calls.Lock.map(({ waitMs, answerMs }) => [waitMs, answerMs]),
-      [
-        [600_000, 3000],
-        [2000, 1000],
-        [2000, 1000],
-      ],
-    );
+  }
+
+  it("fails a wait if the cluster forbids waiting", async (t) => {
+    const { client, calls } = await fake(t, { Lock: () => waitTooLong("0") });
+    await assert.rejects(client.lock("a"), InvalidArgument);
+    assert.equal(calls.Lock.length, 1);
   });
 
   it("moves a wait off a server that freezes under it", async (t) => {

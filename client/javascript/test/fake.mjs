@@ -171,7 +171,7 @@ export async function fake(test, script = {}, cluster = "ours", settings = {}) {
 
 /** @param {Json} error An error in the format of a unary response. */
 function toBatchError({ code, message, details = [] }) {
-  const { reason, retryDelay } = Object.assign(
+  const { reason, metadata, retryDelay } = Object.assign(
     {},
     ...details.map((/** @type {Json} */ detail) => detail.debug),
   );
@@ -179,6 +179,7 @@ function toBatchError({ code, message, details = [] }) {
     code,
     message,
     reason,
+    metadata,
     retryAfterMs: retryDelay && String(parseFloat(retryDelay) * 1000),
   };
 }

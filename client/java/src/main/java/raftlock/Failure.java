@@ -24,11 +24,22 @@ final class Failure extends Exception {
     /** The pause that the server asks for. */
     final long delay;
 
+    /**
+     * The longest wait that the cluster allows. It is 0 if the error states no limit, or if the
+     * cluster forbids waiting.
+     */
+    final long waitMax;
+
     Failure(String code, String reason, String message, long delay) {
+        this(code, reason, message, delay, 0);
+    }
+
+    private Failure(String code, String reason, String message, long delay, long waitMax) {
         super(message, null, false, false);
         this.code = code;
         this.reason = reason;
         this.delay = Math.min(delay, RETRY_DELAY_MAX);
+        this.waitMax = waitMax;
     }
 
     static Failure silent(String message) {
@@ -45,23 +56,27 @@ final class Failure extends Exception {
     }
 
     /**
-     * Parses an error. A unary call has the reason and retry delay in `details`, and a Batch
-     * operation has them as plain fields.
+     * Parses an error. A unary call has the reason, metadata and retry delay in `details`, and a
+     * Batch operation has them as plain fields.
      */
     static Failure of(Json error) {
         var reason = error.text("reason");
         long delay = error.number("retryAfterMs");
+        long waitMax = error.get("metadata").number("wait_ms_max");
         for (var detail : error.get("details").items()) {
             var debug = detail.get("debug");
             if (reason.isEmpty()) {
                 reason = debug.text("reason");
+            }
+            if (waitMax == 0) {
+                waitMax = debug.get("metadata").number("wait_ms_max");
             }
             var seconds = debug.text("retryDelay").replace("s", "");
             if (!seconds.isEmpty()) {
                 delay = Math.round(Double.parseDouble(seconds) * 1_000);
             }
         }
-        return new Failure(error.text("code"), reason, error.text("message"), delay);
+        return new Failure(error.text("code"), reason, error.text("message"), delay, waitMax);
     }
 
     /** Whether the server is healthy, but has no capacity for this call. */

@@ -2,7 +2,6 @@ package raftlock;
 
 import java.util.HashMap;
 import java.util.Map;
-import java.util.regex.Pattern;
 
 /**
  * A Lock request. A wait is sent as a series of long polls, because one long call would look like a
@@ -21,12 +20,6 @@ final class LockCall extends Call {
      * open for longer.
      */
     private static final long WAIT_LINGER = 600_000;
-
-    /**
-     * Matches the error for a wait that is too long. It does not match a limit of 0, which forbids
-     * waiting.
-     */
-    private static final Pattern TOO_LONG = Pattern.compile("wait_ms.* at most ([1-9]\\d{0,5}) ");
 
     final Lease lease;
 
@@ -115,14 +108,13 @@ final class LockCall extends Call {
     }
 
     @Override
-    boolean adapt(Server server, Map<String, ?> request, String refusal) {
-        var words = TOO_LONG.matcher(refusal);
+    boolean adapt(Server server, Map<String, ?> request, Failure rejection) {
         boolean isLower =
-                words.find()
+                rejection.waitMax > 0
                         && request.get("waitMs") instanceof Long asked
-                        && Long.parseLong(words.group(1)) < asked;
+                        && rejection.waitMax < asked;
         if (isLower) {
-            server.waitMax = Long.parseLong(words.group(1));
+            server.waitMax = rejection.waitMax;
         }
         return isLower;
     }

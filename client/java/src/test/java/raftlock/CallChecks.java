@@ -200,9 +200,22 @@ final class CallChecks {
         equal("0", server.calls("Renew").get(64).text("resourceId"));
     }
 
+    private static String waitTooLong(long limit) {
+        var details = "[{'debug':{'metadata':{'wait_ms_max':'" + limit + "'}}}]";
+        return "{'code':'invalid_argument','message':'wait_ms is too long','details':"
+                + details
+                + "}";
+    }
+
+    static void aWaitFailsIfTheClusterForbidsWaiting(FakeServer server) throws Exception {
+        server.on("Lock", (request, count) -> waitTooLong(0));
+
+        fails(Kind.INVALID, "wait_ms", () -> server.client().lock("a").acquire());
+        equal(List.of("600000"), server.seen("Lock", "waitMs"));
+    }
+
     static void aLoweredLimitOfWaitsIsKept(FakeServer server) throws Exception {
-        var tooLong =
-                "{'code':'invalid_argument','message':'wait_ms: is 600000, at most 2000 are allowed'}";
+        var tooLong = waitTooLong(2_000);
         server.on(
                 "Lock",
                 (request, count) ->

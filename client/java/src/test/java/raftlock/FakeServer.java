@@ -9,6 +9,7 @@ import java.io.IOException;
 import java.net.InetAddress;
 import java.net.InetSocketAddress;
 import java.time.Duration;
+import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
@@ -243,7 +244,13 @@ final class FakeServer {
 
     /** The error of a unary call as a BatchError. */
     private static String flat(String error) {
-        var failure = Failure.of(Json.parse(error.replace('\'', '"')));
+        var json = Json.parse(error.replace('\'', '"'));
+        var failure = Failure.of(json);
+        var metadata = new HashMap<String, String>();
+        for (var detail : json.get("details").items()) {
+            metadata.putAll(detail.get("debug").get("metadata").texts());
+        }
+
         var fields =
                 Map.of(
                         "code",
@@ -252,6 +259,8 @@ final class FakeServer {
                         failure.getMessage(),
                         "reason",
                         failure.reason,
+                        "metadata",
+                        metadata,
                         "retryAfterMs",
                         failure.delay);
         return Json.write(fields).replace("'", "\\u0027");
