@@ -33,6 +33,33 @@ func TestASkipAfterHalfAPeriodWarnsUnlessItIsWithinAnExplicitGap(t *testing.T) {
 	}
 }
 
+func TestTheWarningTellsACoalescedRunFromOneWithinTheDefaultGap(t *testing.T) {
+	t.Parallel()
+	const coalesced = "raftlock: job skipped: runs that queue up behind a slow one are coalesced"
+	const withinGap = "over half a period old"
+	for _, test := range []struct {
+		sinceLastRun time.Duration
+		options      []Option
+		warning      string
+	}{
+		// The cluster truncates the default gap of a 13 s period to 10,833 ms.
+		{10_832 * time.Millisecond, nil, withinGap},
+		{10_833 * time.Millisecond, nil, coalesced},
+		{time.Minute, nil, coalesced},
+		{8 * time.Second, []Option{MinGap(8 * time.Second)}, coalesced},
+		{8 * time.Second, []Option{MinGap(8*time.Second + time.Microsecond)}, coalesced},
+	} {
+		f := serve(t, script{"Lock": doneBy("ann", test.sinceLastRun)})
+		log := make(logLines, 100)
+		client := configure(t, Config{Endpoints: f.URL, Logger: log.logger(slog.LevelWarn)})
+
+		_, err := client.Every(t.Context(), "a", 13*time.Second, nil, test.options...)
+		wantError(t, err, nil)
+		want(t, len(log), 1)
+		wantLine(t, log, test.warning)
+	}
+}
+
 func TestScheduledTimeAgesTheRunButNotItsRetention(t *testing.T) {
 	t.Parallel()
 	f := serve(t, nil)

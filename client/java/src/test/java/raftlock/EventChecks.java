@@ -13,6 +13,7 @@ import raftlock.RaftLockException.Kind;
 
 import java.time.Duration;
 import java.util.List;
+import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.atomic.AtomicInteger;
@@ -140,6 +141,31 @@ final class EventChecks {
         client.lock("late").every(Duration.ofHours(1), Guard::check);
         untilLogged("WARNING skipped late, although its last run, by ann, started 31m ago");
         equal(false, LOG.stream().anyMatch(line -> line.contains("skipped punctual")));
+    }
+
+    static void theWarningTellsACoalescedRunFromOneWithinTheDefaultGap(FakeServer server)
+            throws Exception {
+        // The cluster truncates the default gap of a 13 s period to 10,833 ms.
+        var period = Duration.ofSeconds(13);
+        var lastRunMs = Map.of("early", 10_832, "due", 10_833, "overdue", 60_000, "gap", 8_000);
+        server.on(
+                "Lock",
+                (request, count) ->
+                        "{'done':true,'holder':'ann','lastRunMs':'%s'}"
+                                .formatted(lastRunMs.get(request.text("resourceId"))));
+
+        var client = server.client();
+        client.lock("early").every(period, Guard::check);
+        client.lock("due").every(period, Guard::check);
+        client.lock("overdue").every(period, Guard::check);
+        client.lock("gap").every(period, Duration.ofSeconds(8), Guard::check);
+
+        untilLogged("WARNING skipped early, although its last run");
+        var coalesced = "WARNING job skipped: runs that queue up behind a slow one are coalesced";
+        for (var name : List.of("due", "overdue", "gap")) {
+            untilLogged(coalesced + "; the last run of " + name + ", by ann");
+            equal(false, wasLogged("skipped " + name + ", although"));
+        }
     }
 
     static boolean wasLogged(String words) {
