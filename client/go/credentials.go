@@ -168,8 +168,11 @@ func (c Config) readToken() (string, error) {
 		what = "the auth token file " + c.AuthTokenFile
 	}
 	token = trim(token)
-	if token == "" || strings.ContainsFunc(token, func(r rune) bool { return r < ' ' || r > '~' }) {
-		return "", fmt.Errorf("%s must be a single non-empty line of printable ASCII", what)
+	if token == "" {
+		return "", fmt.Errorf("%s is empty", what)
+	}
+	if strings.ContainsFunc(token, func(r rune) bool { return r < ' ' || r > '~' }) {
+		return "", fmt.Errorf("%s must be a single line of printable ASCII", what)
 	}
 	if len(token) > tokenBytesMax {
 		return "", fmt.Errorf(

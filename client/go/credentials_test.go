@@ -47,6 +47,30 @@ func TestAFailedReloadOfTheTokenIsLoggedOnceAndExplainsErrors(t *testing.T) {
 	eventually(t, func() bool { return !mentionsReload() })
 }
 
+func TestAnEmptyTokenFileIsReportedAsEmpty(t *testing.T) {
+	t.Parallel()
+	f := serve(t, script{"GetLock": refuse("unauthenticated", "", "unknown auth token", "")})
+	file := filepath.Join(t.TempDir(), "token")
+	config := Config{Endpoints: f.URL, AuthTokenFile: file}
+
+	save(t, file, []byte("\n"))
+	_, err := New(config)
+	wantError(t, err, ErrInvalid, file+" is empty")
+
+	// A running client keeps its auth token, because the file may be half written.
+	save(t, file, []byte("secret"))
+	client := configure(t, config)
+	wantError(t, os.Truncate(file, 0), nil)
+	eventually(t, func() bool {
+		_, err = client.Get(t.Context(), "a")
+		return strings.Contains(err.Error(), "cannot reload")
+	})
+	wantError(t, err, ErrDenied, file+" is empty")
+
+	mustLock(t, client)
+	want(t, next(t, f.seen["Lock"]).http.Header.Get("Authorization"), "Bearer secret")
+}
+
 func TestAFailedReloadOfACertificateIsLoggedAndExplainsErrors(t *testing.T) {
 	t.Parallel()
 	f := serveTLS(t, nil, &tls.Config{ClientAuth: tls.RequireAnyClientCert})

@@ -214,15 +214,19 @@ function tidy(pem) {
 }
 
 /**
- * @param {string} file Errors omit it, because it may be an auth token that was set there by
- *   mistake.
+ * @param {string} file Errors omit it unless it can be read, because it may be an auth token that
+ *   was set there by mistake.
  */
 function readToken(file) {
+  let text;
   try {
-    return readFileSync(file, "utf8");
+    text = readFileSync(file, "utf8");
   } catch (error) {
     throw new Error(`cannot be read (${Object(error).code})`);
   }
+
+  demand(text.trim() !== "", `${file} is empty`);
+  return text;
 }
 
 /** @param {string} text */

@@ -133,6 +133,31 @@ describe("options", TOGETHER, () => {
     assert.doesNotMatch(String(await errorAfterReload()), cause);
   });
 
+  it("says that a token file is empty", async (t) => {
+    const server = await fake(t, { GetLock: () => refusal("unauthenticated") });
+    const authTokenFile = join(root, "empty-token");
+
+    writeFileSync(authTokenFile, "\n");
+    assert.throws(
+      () => new Client(server.endpoint, { authTokenFile }),
+      invalid(/auth token file: .*empty-token is empty/),
+    );
+
+    // A running client keeps its auth token, because the file may be half written.
+    writeFileSync(authTokenFile, "secret");
+    const { client } = observed(t, [server], { authTokenFile });
+    writeFileSync(authTokenFile, "");
+    let error = "";
+    while (!error.includes("cannot reload")) {
+      await sleep(100, undefined, { signal: t.signal });
+      error = String(await client.get("a").catch(String));
+    }
+    assert.match(error, /^PermissionDenied: .*empty-token is empty/);
+
+    await client.lock("a");
+    assert.equal(server.calls.Lock[0].headers.authorization, "Bearer secret");
+  });
+
   it("warns of a certificate that cannot be reloaded, and names it in errors", async (t) => {
     const tls = folder("theirs");
     const server = { endpoint: await secureServer() };

@@ -111,6 +111,9 @@ final class Credentials {
      */
     private static String checked(String text, String what) {
         var token = text.strip();
+        if (token.isEmpty()) {
+            throw RaftLockException.invalid(what + " is empty");
+        }
         if (token.length() > TOKEN_BYTES_MAX) {
             throw RaftLockException.invalid(
                     what
@@ -118,9 +121,9 @@ final class Credentials {
                             + token.length()
                             + " bytes do not fit in a request header");
         }
-        if (!token.isEmpty() && token.chars().allMatch(c -> c > ' ' && c <= '~')) {
+        if (token.chars().allMatch(c -> c > ' ' && c <= '~')) {
             return token;
         }
-        throw RaftLockException.invalid(what + " must be non-empty printable ASCII without spaces");
+        throw RaftLockException.invalid(what + " must be printable ASCII without spaces");
     }
 }

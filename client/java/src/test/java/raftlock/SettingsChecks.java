@@ -164,6 +164,22 @@ final class SettingsChecks {
         until(() -> rejection(client).equals("unknown auth token"));
     }
 
+    static void anEmptyTokenFileIsReportedAsEmpty(FakeServer server) throws Exception {
+        var rejected = "{'code':'unauthenticated','message':'unknown auth token'}";
+        server.on("GetLock", (request, count) -> rejected);
+        var file = Files.writeString(Files.createTempFile("token", ""), "\n");
+        var builder = RaftLock.builder().endpoints(server.endpoint()).authTokenFile(file);
+
+        fails(Kind.INVALID, file + " is empty", builder::build);
+
+        // A running client keeps its auth token, because the file may be half written.
+        Files.writeString(file, "secret");
+        var client = Checks.patient(builder);
+        Files.writeString(file, "");
+        until(() -> rejection(client).contains(file + " is empty"));
+        equal("Bearer secret", server.authorization);
+    }
+
     private static String rejection(RaftLock client) {
         try {
             return fails(Kind.DENIED, "unknown auth token", () -> client.get("a")).getMessage();
