@@ -3,7 +3,7 @@
 import { appendFileSync, existsSync } from "node:fs";
 import { createServer } from "node:http";
 import { setTimeout as sleep } from "node:timers/promises";
-import { Client, NotAcquired, Unavailable } from "raftlock";
+import { Client, LockLost, NotAcquired, Unavailable } from "raftlock";
 
 const client = new Client();
 const [mode, port] = process.argv.slice(2);
