@@ -16,8 +16,11 @@ import (
 	"raftlock"
 )
 
+var client *raftlock.Client
+
 func main() {
-	client, err := raftlock.New(raftlock.Config{})
+	var err error
+	client, err = raftlock.New(raftlock.Config{})
 	check(err)
 	defer client.Close()
 
@@ -26,12 +29,10 @@ func main() {
 }
 
 func serve(client *raftlock.Client) error {
-	http.HandleFunc("POST /documents/42/save", func(w http.ResponseWriter, r *http.Request) {
-		respond(w, saveDocument(r.Context(), client))
-	})
+	http.HandleFunc("POST /documents/42/save", onSave)
 	http.HandleFunc("POST /webhook", func(w http.ResponseWriter, r *http.Request) {
 		context.AfterFunc(r.Context(), func() { fmt.Println("the request's context is done") })
-		respond(w, webhook(r.Context(), client))
+		onWebhook(w, r)
 	})
 
 	stopped, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
@@ -48,22 +49,9 @@ func serve(client *raftlock.Client) error {
 	return server.Shutdown(context.Background())
 }
 
-func respond(w http.ResponseWriter, err error) {
-	if errors.Is(err, raftlock.ErrNotAcquired) {
-		w.WriteHeader(http.StatusConflict)
-	} else if err != nil {
-		log.Print(err)
-		w.WriteHeader(http.StatusInternalServerError)
-	}
-}
+// README: func saveDocument(
 
-func saveDocument(ctx context.Context, client *raftlock.Client) error {
-	// README: lock, err := client.Lock(ctx, "document:42"
-}
-
-func webhook(ctx context.Context, client *raftlock.Client) error {
-	// README: detached := context.WithoutCancel(ctx)
-}
+// README: func onWebhook(
 
 func timer(client *raftlock.Client) error {
 	period, err := time.ParseDuration(os.Getenv("PERIOD_MS") + "ms")
