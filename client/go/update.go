@@ -11,7 +11,7 @@ import (
 // longer lease.
 //
 // Extend returns [ErrLost] if the lock is lost or revoked; a revoked lock remains usable until its
-// lease expires. It returns [ErrInvalid] if ttl exceeds the cluster's limit. After any error other
+// lease expires. It returns [ErrInvalid] if the cluster grants less than ttl. After any error other
 // than ErrLost, the lock is still held.
 func (l *Lock) Extend(ctx context.Context, ttl time.Duration) error {
 	delay := l.leases[0].delay
@@ -28,6 +28,12 @@ func (l *Lock) Extend(ctx context.Context, ttl time.Duration) error {
 			return nil // update reports why
 		case l.isRevoked():
 			return l.expiry(one)
+		case one.usable(a) < ttl:
+			// A leader below state machine version 3 reports success, but ignores AtLeastMs.
+			return invalid(
+				"cannot extend %q to %v: the cluster granted only %v; check that `rules` in `raftlock status` is at least 3",
+				one.name, ttl, one.usable(a),
+			)
 		}
 		one.raiseTTL(ttl)
 		l.setTimer()

@@ -44,6 +44,21 @@ func TestOnlyTheNewestResponseSetsTheDeadline(t *testing.T) {
 	want(t, l.end, 16*time.Second)
 }
 
+// A leader below state machine version 3 responds like this: it ignores atLeastMs, and sends no
+// lease version.
+func TestExtendTrustsOnlyTheLeaseThatTheClusterGranted(t *testing.T) {
+	t.Parallel()
+	f := serve(t, script{"Renew": say(`{"success":true,"remainingMs":"30000"}`)})
+	lock := mustLock(t, connect(t, f))
+
+	wantError(t, lock.Extend(t.Context(), time.Hour), ErrInvalid, "granted only 30s")
+	want(t, next(t, f.seen["Renew"]).AtLeastMs, 3_600_000)
+	wantError(t, lock.Check(), nil)
+	want(t, lock.Remaining() <= 27*time.Second, true)
+
+	wantError(t, lock.Extend(t.Context(), 10*time.Second), nil)
+}
+
 func TestRejectedUpdatesKeepTheLock(t *testing.T) {
 	t.Parallel()
 	rejection := refuse("invalid_argument", "", "because", "")

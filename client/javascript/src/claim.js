@@ -200,7 +200,9 @@ class Claim {
       { ...bounds, method: "Renew", isUnary: true },
       { atLeastMs: ttl + this.#lockDelay },
     );
-    if (outcome.answer.success) this.ttl = Math.max(this.ttl, ttl);
+    if (outcome.answer.success && this.usable(outcome.answer) >= ttl) {
+      this.ttl = Math.max(this.ttl, ttl);
+    }
     return this.#record(outcome);
   }
 

@@ -1,7 +1,7 @@
 // Renews the lease of one lock name, and reports when it expires.
 "use strict";
 const { now } = require("./clock.js");
-const { LockLost } = require("./errors.js");
+const { InvalidArgument, LockLost } = require("./errors.js");
 const { timing } = require("./timing.js");
 const { toRevocation } = require("./wire.js");
 
@@ -92,6 +92,16 @@ class Lease {
       throw new LockLost(`cannot extend ${this.claim.name}: ${describe(this.#revocation)}`, {
         reason: "revoked",
       });
+    }
+    if (!outcome?.answer.success) return;
+
+    // A leader below state machine version 3 reports success, but ignores `atLeastMs`.
+    const granted = this.claim.usable(outcome.answer);
+    if (granted < ttl) {
+      throw new InvalidArgument(
+        `cannot extend ${this.claim.name} to ${ttl} ms: the cluster granted only ${granted} ms; ` +
+          "check that `rules` in `raftlock status` is at least 3",
+      );
     }
   }
 

@@ -40,6 +40,21 @@ describe("extend", TOGETHER, () => {
     assert.match(headers[":path"], /Renew$/);
   });
 
+  it("trusts only the lease that the cluster granted", async (t) => {
+    // A leader below state machine version 3 ignores `atLeastMs`, and sends no lease version.
+    const { client, calls } = await fake(t, { Renew: () => renewed(30_000) });
+    const lock = await client.lock("a");
+
+    await assert.rejects(lock.extend(HOUR), {
+      name: "InvalidArgument",
+      message: /granted only 30000 ms/,
+    });
+    assert.equal(calls.Renew[0].atLeastMs, HOUR);
+    assert.ok(lock.remaining() > 0 && lock.remaining() <= 27_000);
+
+    await lock.extend(10_000);
+  });
+
   it("keeps the lock after a rejection", async (t) => {
     const { client } = await fake(t, { Renew: () => refusal("resource_exhausted") });
     const lock = await client.lock("a");

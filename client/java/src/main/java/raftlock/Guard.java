@@ -160,7 +160,7 @@ public final class Guard implements AutoCloseable {
      * @param ttl the new TTL, from 1 second to 24 hours
      * @throws LockLostException if the lock was lost or released, or if it was revoked, in which
      *     case it keeps its current lease
-     * @throws RaftLockException of kind {@code INVALID} if {@code ttl} exceeds the cluster's limit
+     * @throws RaftLockException of kind {@code INVALID} if the cluster grants less than {@code ttl}
      * @throws InterruptedException if the thread is interrupted for a reason other than the loss of
      *     this lock
      */

@@ -88,10 +88,13 @@ final class Hold {
     Loss extend(LeaseTerms terms) throws InterruptedException {
         for (var lease : leases) {
             var answer = send(LeaseUpdate.extension(client.cluster, lease, terms));
-            lease.extended(answer, terms);
+            boolean isExtended = lease.extended(answer, terms);
             var refusal = lease.refusal();
             if (refusal != null) {
                 return refusal;
+            }
+            if (!isExtended) {
+                throw grantedTooLittle(lease, terms, answer);
             }
         }
         return null;
@@ -169,6 +172,20 @@ final class Hold {
         } finally {
             updates.remove(result);
         }
+    }
+
+    /** A leader below state machine version 3 reports success, but ignores `atLeastMs`. */
+    private static RaftLockException grantedTooLittle(
+            Lease lease, LeaseTerms wanted, Call.Answer answer) {
+        long granted = lease.withoutDelay(answer.json().number("remainingMs"));
+        return RaftLockException.invalid(
+                "cannot extend "
+                        + lease.name
+                        + " to "
+                        + Durations.format(wanted.ttl())
+                        + ": the cluster granted only "
+                        + Durations.format(granted)
+                        + "; check that `rules` in `raftlock status` is at least 3");
     }
 
     private Lease firstToEnd() {

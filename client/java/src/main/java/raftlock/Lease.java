@@ -204,10 +204,16 @@ final class Lease {
                 Long.toUnsignedString(token));
     }
 
-    /** Applies the response to an extension. */
-    void extended(Call.Answer answer, LeaseTerms wanted) {
-        long confirmedTtl = answer.json().is("success") ? wanted.ttl() : 0;
-        offloadAndWait(() -> take(answer, confirmedTtl));
+    /**
+     * Applies the response to an extension. Returns false if the servers granted less than
+     * `wanted`.
+     */
+    boolean extended(Call.Answer answer, LeaseTerms wanted) {
+        boolean isGranted =
+                answer.json().is("success")
+                        && answer.json().number("remainingMs") >= wanted.onServer();
+        offloadAndWait(() -> take(answer, isGranted ? wanted.ttl() : 0));
+        return isGranted;
     }
 
     Call renewCall() {

@@ -64,6 +64,19 @@ final class LeaseChecks {
         equal(now + 36_000, lease.end());
     }
 
+    static void anExtensionTrustsOnlyTheLeaseThatTheClusterGranted(FakeServer server)
+            throws Exception {
+        // A leader below state machine version 3 ignores atLeastMs, and sends no lease version.
+        server.on("Renew", (request, count) -> "{'success':true,'remainingMs':'60000'}");
+        var guard = server.client().lock("a").ttl(MINUTE).acquire();
+
+        fails(Kind.INVALID, "granted only 1m", () -> guard.extend(HOUR));
+        equal(List.of("3600000"), server.seen("Renew", "atLeastMs"));
+        equal(true, guard.isHeld() && guard.remaining().toMillis() <= 54_000);
+
+        guard.extend(TTL);
+    }
+
     static void aRejectedUpdateKeepsTheLock(FakeServer server) throws Exception {
         var rejection = "{'code':'invalid_argument','message':'because'}";
         server.on("Renew", (request, count) -> rejection);
