@@ -16,7 +16,7 @@ async fn a_rolling_upgrade_is_refused_and_upgrading_all_servers_together_works()
     let endpoints = format!("--endpoints={}", cluster.endpoints());
     let run = |line: &str| finish(raftlock(line.split(' ').chain([&*endpoints])));
     run("lock held --id ann --ttl 1h").exits(0);
-    run("health --before-restart").exits(69).complains(&["n1 runs 0.1.", "upgrade to 0.2.0 first"]);
+    run("health --before-restart").exits(69).complains(&["n1 runs 0.1.", "upgrade to 0.3.0 first"]);
 
     assert_eq!(cluster.terminate(0).await, Some(0));
     cluster.servers[0].binary = None;

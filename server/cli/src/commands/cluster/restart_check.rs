@@ -22,7 +22,7 @@ use crate::rpc::dial::endpoint;
 const VOTERS_MIN: usize = 3;
 
 /// The oldest release whose servers can be upgraded to this one while the cluster runs.
-const PREVIOUS_RELEASE: &str = "0.2.0";
+const PREVIOUS_RELEASE: &str = "0.3.0";
 
 /// Requests the statuses again, once a voter that has just restarted no longer counts as alive
 /// because of its old process. A server reports a peer as dead at most 1.75 s after that peer's
@@ -347,8 +347,8 @@ mod tests {
             let node = Some(NodeStatus { version: version.into(), ..Default::default() });
             too_old(&(String::new(), Ok(StatusResponse { node, ..Default::default() }))).is_some()
         };
-        assert!(["0.1.0", "0.1.9", "0.1.10"].into_iter().all(is_too_old));
-        assert!(!["0.2.0", "0.10.0", "1.0.0", "0.3.0-rc1"].into_iter().any(is_too_old));
+        assert!(["0.1.0", "0.1.9", "0.2.10"].into_iter().all(is_too_old));
+        assert!(!["0.3.0", "0.10.0", "1.0.0", "0.4.0-rc1"].into_iter().any(is_too_old));
     }
 
     #[test]
