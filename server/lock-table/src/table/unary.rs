@@ -83,7 +83,7 @@ impl LockTable {
         self.check_ttl(ttl)?;
         let wait_ms_max = self.limits().wait_ms_max;
         if wait_ms > wait_ms_max {
-            // Do not reword this message: the Go, JavaScript and Java clients match
+            // Do not reword this message: 0.3.0's Go, JavaScript and Java clients match
             // `wait_ms.* at most N `.
             let problem = format!("is {wait_ms}, at most {wait_ms_max} are allowed");
             return Err(Rejection::invalid("wait_ms", problem));

@@ -126,7 +126,7 @@ async fn a_leader_that_has_lost_its_lock_leads_again() {
 }
 
 /// Once the limit is lowered, the server rejects the client's wait as too long. The client must
-/// read the new limit from the error message, and continue with shorter waits.
+/// read the new limit from the error's metadata, and continue with shorter waits.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn lowering_the_limits_breaks_neither_held_locks_nor_unbounded_waits() {

@@ -7,7 +7,10 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use raftlock_proto::WAIT_MS_MAX_KEY;
 use raftlock_proto::v1::{LockRequest, LockResponse, Mode, UnlockRequest};
+use tonic::Status;
+use tonic_types::StatusExt;
 
 use super::caller;
 use crate::args::lease::{HoldArgs, LeaseArgs};
@@ -117,7 +120,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     }
 
     if let Err(calls::NoResponse::Rejected(status)) = &result
-        && let Some(limit) = wait_limit_ms(status.message())
+        && let Some(limit) = wait_limit_ms(status)
     {
         let limit = print::brief_ms(limit);
         let wait = print::brief(wait);
@@ -167,10 +170,8 @@ async fn cancel(request: &LockRequest, target: &Target) -> bool {
 }
 
 /// The limit in a server's rejection of `wait_ms`.
-fn wait_limit_ms(message: &str) -> Option<i64> {
-    let problem = message.strip_prefix("wait_ms")?;
-    let (_, limit) = problem.split_once("at most ").or(problem.split_once("between 0 and "))?;
-    limit.split([' ', ',']).next()?.parse().ok()
+fn wait_limit_ms(rejection: &Status) -> Option<i64> {
+    rejection.get_details_error_info()?.metadata.get(WAIT_MS_MAX_KEY)?.parse().ok()
 }
 
 /// Converts a duration to milliseconds for a request. The server checks the range.
