@@ -16,6 +16,7 @@ mod leader_move;
 mod max_hold;
 mod nesting;
 mod network;
+mod order;
 mod reader;
 mod reads;
 mod replacement;

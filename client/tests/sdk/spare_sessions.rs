@@ -1,7 +1,10 @@
 //! Tests that locks with a maximum hold time take turns in a session.
 
 use raftlock::{Client, Error, LockGuard, LostReason};
+use raftlock_proto::v1;
+use raftlock_proto::v1::session_event::Event;
 use raftlock_proto::v1::session_lost::Reason;
+use raftlock_proto::v1::session_op::Op;
 use tokio::task::JoinHandle;
 
 use crate::support::*;
@@ -157,5 +160,47 @@ async fn after_a_failover_an_acquire_does_not_overtake_the_release() {
     assert_eq!(stream.resumed(2, &[(1, 21)], &[]).await.session, 2);
     assert_eq!(stream.resumed(1, &[], &[]).await.session, 1);
     assert_eq!(stream.release().await.session, 2);
+    assert_eq!(stream.acquire().await.session, 1);
+}
+
+/// Requests `k` while no session is spare, and then lets session 1 become spare. Returns the open
+/// that the request is waiting for.
+async fn overtake_an_open(stream: &mut Script, client: &Client) -> v1::OpenSession {
+    let other = first(stream, client, 1, 5.0).await;
+    let _earlier = ask(client, 5.0);
+    let Some(Op::Open(open)) = stream.op().await else { panic!("expected an open") };
+    release(stream, other).await;
+    open
+}
+
+async fn complete_open(stream: &mut Script, open: v1::OpenSession, session: u64) {
+    let v1::OpenSession { key, number, .. } = open;
+    stream.send(Event::Opened(v1::SessionOpened { key, session, number })).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_does_not_overtake_an_earlier_one_whose_session_is_opening() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
+    let earlier = overtake_an_open(&mut stream, &client).await;
+
+    let _later = tokio::spawn(client.lock_all(["j", "k"]).ttl(s(9.0)).max_hold(s(5.0)).acquire());
+    let Some(Op::Open(later)) = stream.op().await else { panic!("it took the spare session") };
+    complete_open(&mut stream, earlier, 2).await;
+    complete_open(&mut stream, later, 3).await;
+    assert_eq!(stream.acquire().await.session, 2);
+    assert_eq!(stream.acquire().await.session, 3);
+
+    let _last = ask(&client, 5.0);
+    assert_eq!(stream.acquire().await.session, 1, "both earlier requests have been sent");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_for_another_lock_takes_a_spare_session_while_one_is_opening() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
+    overtake_an_open(&mut stream, &client).await;
+
+    let _other = tokio::spawn(client.lock("l").ttl(s(9.0)).max_hold(s(5.0)).acquire());
     assert_eq!(stream.acquire().await.session, 1);
 }
