@@ -31,6 +31,7 @@ use crate::session::hold::HoldEvent;
 use crate::session::lease::GuardCell;
 use crate::session::tickets::CallId;
 use crate::system::caller::Caller;
+use crate::system::coop::on_any_executor;
 
 /// The state of a [`LockGuard`].
 ///
@@ -255,12 +256,12 @@ impl LockGuard {
     /// ```
     pub fn at_risk(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
         let cell = self.watched_cell().clone();
-        async move {
+        on_any_executor(async move {
             tokio::select! {
                 () = cell.lease.until_at_risk() => {}
                 () = cell.stop_token().cancelled() => { cell.apply(HoldEvent::StopObserved); }
             }
-        }
+        })
     }
 
     /// Resolves when the lock is [revoked](crate::Client::revoke), reporting by whom and why. The
@@ -474,13 +475,13 @@ impl LockGuard {
         });
 
         let lost = self.lost();
-        async move {
+        on_any_executor(async move {
             tokio::select! {
                 biased;
                 reason = lost => Err(reason.into()),
                 response = asked? => response,
             }
-        }
+        })
     }
 
     /// Lets the lock expire at the end of its current lease, as a revocation does. Use this instead

@@ -21,6 +21,7 @@ use crate::keeper::limits;
 use crate::keeper::{KeeperCommand, KeeperHandle, Response};
 use crate::net::transport::WatchedStates;
 use crate::reader::ReaderCall;
+use crate::system::coop::Budget;
 
 /// A watch on one lock, or on all locks with a name prefix. See
 /// [`Client::watch`](crate::Client::watch).
@@ -44,6 +45,7 @@ use crate::reader::ReaderCall;
 pub struct Watch {
     handle: KeeperHandle,
     states: mpsc::Receiver<WatchedStates>,
+    budget: Budget,
     /// Receives the error that terminates the watch, which is then stored in `error`. Dropping it
     /// cancels the watch.
     end: Option<Response<!>>,
@@ -86,7 +88,16 @@ impl Watch {
             Err(error) => (None, error),
         };
 
-        Watch { handle, states, end, error, has_failed: false, known, changes: VecDeque::new() }
+        Watch {
+            handle,
+            states,
+            budget: Budget::default(),
+            end,
+            error,
+            has_failed: false,
+            known,
+            changes: VecDeque::new(),
+        }
     }
 
     /// Waits for the next state. [`waiters`](LockInfo::waiters) is always empty, but the holder and
@@ -128,7 +139,8 @@ impl Watch {
             if let Some(lock) = self.changes.pop_front() {
                 return Poll::Ready(Ok(lock));
             }
-            let Some(states) = ready!(self.states.poll_recv(cx)) else { break };
+            let received = self.budget.poll(cx, |cx| self.states.poll_recv(cx));
+            let Some(states) = ready!(received) else { break };
             self.changes = self.known.changes(states);
         }
 

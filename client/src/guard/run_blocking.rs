@@ -13,6 +13,7 @@ use super::LockGuard;
 use crate::enclosing::Block;
 use crate::error::Error;
 use crate::session::hold::HoldEvent;
+use crate::system::coop::on_any_executor;
 
 impl LockGuard {
     /// Runs blocking `work` on tokio's blocking pool, or on a new thread if there is no tokio
@@ -77,7 +78,8 @@ impl LockGuard {
             let (sender, output) = oneshot::channel();
             spawn(move || drop(sender.send(catch_unwind(AssertUnwindSafe(run)))))
                 .map_err(|error| Error::System(Arc::new(error)))?;
-            output.await.map_err(|_| Error::Stopped)?.unwrap_or_else(|panic| resume_unwind(panic))
+            let output = on_any_executor(output).await.map_err(|_| Error::Stopped)?;
+            output.unwrap_or_else(|panic| resume_unwind(panic))
         };
 
         self.run(waiting).await?
@@ -103,7 +105,7 @@ impl BlockingThreads {
 
         let (sender, releasing) = oneshot::channel();
         *self.release.lock().unwrap_or_else(PoisonError::into_inner) = Some((guard, sender));
-        async { releasing.await.expect("`drop` uses the sender").await }
+        async { on_any_executor(releasing).await.expect("`drop` uses the sender").await }
     }
 }
 

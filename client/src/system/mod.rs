@@ -5,6 +5,7 @@ pub(crate) mod address;
 pub mod auth_token;
 pub(crate) mod blocking;
 pub(crate) mod caller;
+pub(crate) mod coop;
 pub mod environment;
 pub(crate) mod exit;
 pub mod listen;

@@ -3,6 +3,7 @@
 mod support;
 
 mod acquire;
+mod block_on;
 mod capacity;
 mod close;
 mod coordination;

@@ -82,33 +82,6 @@ fn dropping_everything_closes_the_session() {
     assert!(table.is_free("k"));
 }
 
-#[test]
-fn calls_work_without_a_tokio_runtime() {
-    let (_net, _table, client) = cluster();
-    let guard = block_on(client.lock("k").into_future()).unwrap();
-    block_on(guard.release()).unwrap();
-    block_on(client.close());
-}
-
-/// An executor without tokio: it parks the thread until it is woken.
-fn block_on<F: std::future::Future>(future: F) -> F::Output {
-    struct Unpark(std::thread::Thread);
-    impl std::task::Wake for Unpark {
-        fn wake(self: std::sync::Arc<Self>) {
-            self.0.unpark();
-        }
-    }
-    let waker = std::sync::Arc::new(Unpark(std::thread::current())).into();
-    let mut context = std::task::Context::from_waker(&waker);
-    let mut future = std::pin::pin!(future);
-    loop {
-        match future.as_mut().poll(&mut context) {
-            std::task::Poll::Ready(output) => return output,
-            std::task::Poll::Pending => std::thread::park(),
-        }
-    }
-}
-
 /// The child inherits copies of the client and the guard, but not the thread that renews leases, so
 /// it must not consider the lock held.
 #[test]
