@@ -201,6 +201,22 @@ async fn the_only_address_is_redialed_while_its_server_is_not_ready() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_only_address_is_redialed_at_every_drain() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
+    let _guard = stream.grant(&client, "k", s(600.0), 5).await;
+
+    // The first outage ends without a move.
+    stream.send(Event::Draining(v1::Draining {})).await;
+    assert!(stream.is_quiet_for(s(10.0)).await && !server.has_stream());
+
+    server.health.set(Readiness::NotServing);
+    stream.send(Event::Draining(v1::Draining {})).await;
+    sleep(s(2.0)).await;
+    assert!(server.has_stream(), "the client stayed on a server that is not ready");
+}
+
+#[tokio::test(start_paused = true)]
 async fn after_a_full_outage_the_old_stream_is_used_if_no_new_one_opens() {
     let (_net, mut server, client) = pair().await;
     let mut stream = open_stream(&mut server, &client).await;
