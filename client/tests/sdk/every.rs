@@ -144,6 +144,26 @@ async fn a_client_is_skipped_after_its_own_run_and_warns_unless_the_gap_is_expli
     assert_eq!(warnings.count("job skipped"), 1);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_run_that_queued_behind_a_slow_one_is_logged_as_coalesced() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
+    let (warnings, _collecting) = Warnings::collect();
+
+    let skip = async {
+        stream.open(1).await;
+        stream.acquire().await;
+        let kind = v1::contention::Kind::Done.into();
+        let mark = v1::Contention { kind, last_run_ms: 3_600_000, ..Default::default() };
+        stream.outcome(1, 1, Outcome::WaitEnded(mark)).await;
+    };
+    let (has_run, ()) = tokio::join!(client.every("job", HOUR, succeed), skip);
+
+    assert!(!has_run.unwrap());
+    assert_eq!(warnings.count("runs that queue up behind a slow one are coalesced"), 1);
+    assert_eq!(warnings.count("started_at"), 0);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[allow(clippy::disallowed_methods, reason = "a scheduled time is a wall clock time")]
 async fn a_run_counts_from_its_scheduled_time() {
