@@ -55,8 +55,8 @@ impl AuthToken {
     /// every call, so that the auth token can be rotated.
     ///
     /// # Errors
-    /// Fails if the file cannot be read. Fails with `InvalidData` if the auth token is too long, or
-    /// if it would be sent to a remote host without TLS.
+    /// Fails if the file cannot be read or is empty, which a retry may fix. Fails with `InvalidData`
+    /// if the auth token is too long, or if it would be sent to a remote host without TLS.
     pub async fn header(&self, address: &str) -> io::Result<String> {
         if !self.has_tls && !is_this_machine(address) {
             let text = "cannot send the auth token to a remote server without TLS";
@@ -69,13 +69,19 @@ impl AuthToken {
                 let (path, read) = (path.clone(), *read);
                 let read = crate::system::blocking::run(move || read(&path)).await?;
                 // Omit the path, which may be an auth token that was set there by mistake.
-                let read = read.map_err(|error| format!("cannot read auth token file: {error}"));
+                let read = match read {
+                    Ok(token) if trim(&token).is_empty() => {
+                        Err("the auth token file is empty".into())
+                    }
+                    Ok(token) => Ok(token),
+                    Err(error) => Err(format!("cannot read auth token file: {error}")),
+                };
                 *self.read_failure() = read.as_ref().err().cloned();
                 read.map_err(io::Error::other)?
             }
         };
 
-        let token = token.trim_start_matches('\u{feff}').trim();
+        let token = trim(&token);
         if token.len() > TOKEN_BYTES_MAX {
             let text = format!(
                 "the auth token is too long: {} bytes do not fit in a request header",
@@ -85,6 +91,10 @@ impl AuthToken {
         }
         Ok(format!("Bearer {token}"))
     }
+}
+
+fn trim(token: &str) -> &str {
+    token.trim_start_matches('\u{feff}').trim()
 }
 
 /// Whether a connection to `host:port` stays on this machine.

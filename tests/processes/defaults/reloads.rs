@@ -2,8 +2,9 @@
 
 use std::fs;
 use std::process::Stdio;
+use std::time::Duration;
 
-use raftlock_harness::cluster::eventually;
+use raftlock_harness::cluster::{PATIENCE, eventually};
 
 use crate::security::tls::{TestCa, cert_dir};
 use crate::support::cli::{Running, Server, finish, raftlock};
@@ -49,4 +50,25 @@ async fn a_rejected_certificate_names_the_failed_reload() {
     });
     let error = error.await;
     assert!(error.contains("rejected our certificate") && error.contains("tls.key"), "{error}");
+}
+
+/// The file may be half written.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_empty_auth_token_file_is_named_and_read_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let [acl, token_file] = ["auth.toml", "app.token"].map(|name| dir.path().join(name));
+    let token = finish(raftlock(["token", "app"])).exits(0);
+    fs::write(&acl, format!("[anonymous]\nobserve = true\n{}lock = ['*']\n", token.stderr))
+        .unwrap();
+    let server = Server::with(|serve| _ = serve.arg("--auth").arg(&acl));
+
+    fs::write(&token_file, "\n").unwrap();
+    let client = raftlock::Client::builder().endpoints([&server.address]);
+    let client = client.auth_token_file(&token_file).lazy().unwrap();
+    let error = client.lock("job").wait(Duration::from_secs(1)).await.unwrap_err();
+    assert!(error.to_string().contains("the auth token file is empty"), "{error}");
+    assert!(error.is_retryable());
+
+    fs::write(&token_file, token.stdout).unwrap();
+    assert!(client.lock("job").wait(PATIENCE).await.unwrap().is_held());
 }
