@@ -20,6 +20,6 @@ async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let tar = Command::new("tar").args(["-cf", &archive, "Cargo.toml"]).kill_on_drop(true).status();
     let status = guard.run(tar).await?; // kills tar and fails if the lock is lost
     assert!(status?.success(), "tar failed");
-    guard.release().await?; // or drop the guard
+    drop(guard); // releases the lock in the background
     Ok(())
 }

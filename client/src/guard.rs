@@ -620,6 +620,10 @@ impl LockGuard {
     /// the lease expires. After the [maximum hold time](crate::LockBuilder::max_hold), this
     /// releases the lock and then returns [`Error::Lost`].
     ///
+    /// **An error says nothing about the work that you did under the lock.** Do not report that
+    /// work as failed, for example with `?` in a request handler. Drop the guard instead, unless you
+    /// need the confirmation.
+    ///
     /// # Cancel safety
     ///
     /// The release is sent when you call this method, not when the future is polled. Dropping the

@@ -3,6 +3,7 @@
 mod run;
 mod sigterm;
 
+mod client_readme;
 mod partitions;
 mod payments;
 mod readme;

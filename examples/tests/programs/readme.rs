@@ -55,7 +55,7 @@ async fn report(client: &Client, send_report: impl AsyncFn(FencingToken) -> Outc
 }
 
 /// The fenced code blocks in a Markdown page that are tagged with `language`.
-fn blocks(page: &str, language: &str) -> Vec<String> {
+pub fn blocks(page: &str, language: &str) -> Vec<String> {
     let parts = page.split("```").skip(1).step_by(2);
     parts
         .filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n'))
@@ -63,7 +63,7 @@ fn blocks(page: &str, language: &str) -> Vec<String> {
         .collect()
 }
 
-fn unindented(code: &str) -> String {
+pub fn unindented(code: &str) -> String {
     code.lines().map(|line| line.trim().to_owned() + "\n").collect()
 }
 
