@@ -175,14 +175,17 @@ impl Transaction<'_> {
         }
     }
 
-    /// Repeats the dry run, and reads the locks that it asks for, until it completes. A script asks
-    /// for one lock at a time, so its first read includes all `expected` locks.
+    /// Repeats the dry run, and reads the locks that it asks for, until it completes.
+    ///
+    /// A script asks for one lock at a time, so its second read includes all `expected` locks. Its
+    /// first does not, because a polling acquire usually gives up at its first key.
     async fn read_and_plan(
         &mut self,
-        mut expected: &[String],
+        expected: &[String],
         known: &mut Knowledge,
     ) -> Result<DryRun, Rejection> {
         let mut read_ahead = Snapshot::new();
+        let mut reads = 0;
         loop {
             let names = match self.work.dry_run(known.snapshot.clone()).await {
                 Ok(plan) => return Ok(plan),
@@ -190,9 +193,13 @@ impl Transaction<'_> {
                 Err(Stop::NeedsLocks(names)) => names,
             };
 
-            let expected = std::mem::take(&mut expected);
-            if expected.len() > names.len() {
-                read_ahead = Box::pin(self.read_ahead(expected)).await;
+            reads += 1;
+            if reads == 2 {
+                let unknown = expected.iter().filter(|name| !known.snapshot.contains_key(*name));
+                let unknown: Vec<&String> = unknown.take(NAMES_MAX).collect();
+                if unknown.len() > names.len() {
+                    read_ahead = Box::pin(self.read_ahead(&unknown)).await;
+                }
             }
             self.read(names, &mut read_ahead, known).await?;
         }
@@ -200,8 +207,8 @@ impl Transaction<'_> {
 
     /// Reads locks that the script may never use. They stay out of its snapshot until it does, and
     /// one that cannot be read is omitted.
-    async fn read_ahead(&self, names: &[String]) -> Snapshot {
-        let reads = names.iter().take(NAMES_MAX).map(async |name| {
+    async fn read_ahead(&self, names: &[&String]) -> Snapshot {
+        let reads = names.iter().map(async |&name| {
             let hold = self.caller.read(name).await.ok()?;
             Some((name.clone(), hold))
         });
