@@ -16,6 +16,9 @@ use tokio::time::Instant;
 
 use crate::support::{Processes, SERVE, tested_binary};
 
+/// Keeps a server from detecting that it is starved of CPU time. See [`Processes::start_starvable`].
+pub const NEVER_STARVED: &str = "TEST_NEVER_STARVED";
+
 /// A command for the binary under test. See [`clean_command`].
 pub fn raftlock<I: AsRef<OsStr>>(arguments: impl IntoIterator<Item = I>) -> Command {
     clean_command(tested_binary().as_ref(), arguments)
@@ -44,6 +47,7 @@ pub fn clean_command<I: AsRef<OsStr>>(
     let binaries = Path::new(tested_binary()).parent().expect("a directory");
     let path = format!("{}:{}", binaries.display(), std::env::var("PATH").expect("PATH is set"));
     command.args(arguments).env("PATH", path).stdin(Stdio::null());
+    command.env(NEVER_STARVED, "1");
     with_default_signals(&mut command);
     command
 }

@@ -26,7 +26,7 @@ use raftlock_proto::v1::{ChangeMembersRequest, MemberStatus, StatusRequest, Stat
 use tokio::net::TcpStream;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use crate::support::cli::{clean_command, finish, raftlock};
+use crate::support::cli::{NEVER_STARVED, clean_command, finish, raftlock};
 
 /// A cluster of server processes. Dropping it kills those that are still running.
 pub struct Processes {
@@ -46,6 +46,8 @@ pub struct ServerProcess {
     pub binary: Option<PathBuf>,
     /// The server's file descriptor limit. `None` inherits the test's limit.
     pub descriptors_max: Option<u32>,
+    /// See [`Processes::start_starvable`].
+    is_starvable: bool,
     /// Opens a connection to the server, with TLS if the server uses it.
     dial: Dial,
     child: Option<Child>,
@@ -83,6 +85,19 @@ impl Processes {
     pub async fn start_binary(count: usize, flags: &[&str], binary: PathBuf) -> Processes {
         let mut processes = Processes::of(count, flags);
         processes.servers.iter_mut().for_each(|server| server.binary = Some(binary.clone()));
+        processes.spawn_all().await;
+        processes
+    }
+
+    /// Like [`Processes::start_binary`], but the servers detect that they are starved of CPU time,
+    /// as in production. Other test servers do not: on a busy machine, their leader would transfer
+    /// leadership at any moment, and `health` would warn.
+    pub async fn start_starvable(count: usize, binary: PathBuf) -> Processes {
+        let mut processes = Processes::of(count, &[]);
+        for server in &mut processes.servers {
+            server.binary = Some(binary.clone());
+            server.is_starvable = true;
+        }
         processes.spawn_all().await;
         processes
     }
@@ -248,6 +263,9 @@ impl Processes {
         };
         // Set the thread count explicitly, because its default depends on the machine.
         command.env("RAFTLOCK_THREADS", std::env::var_os("SERVER_THREADS").unwrap_or("3".into()));
+        if server.is_starvable {
+            command.env_remove(NEVER_STARVED);
+        }
         change(&mut command);
         let child = command
             .stdout(log.try_clone().expect("a log file"))
@@ -436,6 +454,7 @@ impl ServerProcess {
             args,
             binary: None,
             descriptors_max: None,
+            is_starvable: false,
             dial,
             child: None,
             starts: 0,

@@ -54,7 +54,7 @@ impl Deployment {
         raise_file_limit();
         let all = affinity();
         set_affinity(&first_core(&all));
-        let cluster = Processes::start_binary(3, &[], binary.clone()).await;
+        let cluster = Processes::start_starvable(3, binary.clone()).await;
         set_affinity(&all);
         let mut command = Command::new(binary);
         command.args(["redis", "--listen=127.0.0.1:0", "--endpoints", &cluster.endpoints()]);

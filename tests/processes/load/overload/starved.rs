@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use super::floods::{Flood, FloodKind};
 use super::{DURATION, Deployment, raise_file_limit};
 use crate::support::cli::{finish, raftlock};
-use crate::support::{Processes, chosen_binary, cpu_seconds};
+use crate::support::{CALM, Processes, chosen_binary, cpu_seconds};
 
 /// The default period of a cgroup's CPU quota.
 const PERIOD: Duration = Duration::from_millis(100);
@@ -87,7 +87,7 @@ async fn until_starved(cluster: &Processes, at: usize) {
 
 #[tokio::test]
 async fn health_and_the_metrics_show_a_starved_server() {
-    let cluster = Processes::start_binary(1, &[], chosen_binary()).await;
+    let cluster = Processes::start_starvable(1, chosen_binary()).await;
     let shown = async {
         until_starved(&cluster, 0).await;
         assert_eq!(metric(&cluster.http(0), "raftlock_cpu_starved").await, 1);
@@ -104,7 +104,7 @@ async fn health_and_the_metrics_show_a_starved_server() {
 
 #[tokio::test]
 async fn a_starved_leader_transfers_leadership_and_its_clients_move() {
-    let cluster = Processes::start_binary(3, &[], chosen_binary()).await;
+    let cluster = Processes::start_starvable(3, chosen_binary()).await;
     let leader = cluster.leader().await;
     let name = cluster.status(leader).await.expect("it serves").leader_name;
     let mut holder = Holder::start(&cluster, 0, Duration::from_secs(120)).await;
@@ -128,9 +128,30 @@ async fn a_starved_leader_transfers_leadership_and_its_clients_move() {
     }
 }
 
+/// Most tests assume that their cluster keeps its leader, however busy the machine is.
+#[tokio::test]
+async fn an_ordinary_test_cluster_ignores_starvation() {
+    let ordinary = Processes::start(3, CALM).await;
+    let leader = ordinary.leader().await;
+
+    // This server's report shows that the quota has lasted long enough.
+    let witness = Processes::start_starvable(1, chosen_binary()).await;
+    let starve_witness = with_quota(&witness, 0, PERIOD / 10, until_starved(&witness, 0));
+    let test = async {
+        // A head start, because the two servers' rounds are not aligned.
+        sleep(Duration::from_secs(2)).await;
+        starve_witness.await;
+        eventually("the leader's status", async || ordinary.status(leader).await).await
+    };
+    let status = with_quota(&ordinary, leader, PERIOD / 10, test).await;
+
+    assert!(!status.cpu_starved);
+    assert_eq!(ordinary.leader().await, leader);
+}
+
 #[tokio::test]
 async fn a_starved_leader_does_not_choose_a_starved_successor() {
-    let cluster = Processes::start_binary(3, &[], chosen_binary()).await;
+    let cluster = Processes::start_starvable(3, chosen_binary()).await;
     let leader = cluster.leader().await;
     let (starved, healthy) = ((leader + 1) % 3, (leader + 2) % 3);
 
@@ -151,7 +172,7 @@ async fn a_starved_leader_does_not_choose_a_starved_successor() {
 
 #[tokio::test]
 async fn a_transfer_that_names_no_voter_avoids_a_starved_one() {
-    let cluster = Processes::start_binary(3, &[], chosen_binary()).await;
+    let cluster = Processes::start_starvable(3, chosen_binary()).await;
     let starved = (cluster.leader().await + 1) % 3;
 
     let transfers = async {
@@ -213,7 +234,7 @@ fn assert_each_kept_its_lock_and_moved(holders: &mut [Holder], times: usize) {
 #[tokio::test]
 #[ignore = "measures real time: .ci/run overload"]
 async fn a_fleet_leaves_a_starved_leader_once_and_is_fast_again() {
-    let cluster = Processes::start_binary(3, &[], chosen_binary()).await;
+    let cluster = Processes::start_starvable(3, chosen_binary()).await;
     let mut holders = fleet(&cluster).await;
     let leader = cluster.leader().await;
 
@@ -239,7 +260,7 @@ async fn a_fleet_leaves_a_starved_leader_once_and_is_fast_again() {
 #[tokio::test]
 #[ignore = "measures real time: .ci/run overload"]
 async fn a_fleet_stays_where_it_is_if_all_servers_are_starved() {
-    let cluster = Processes::start_binary(3, &[], chosen_binary()).await;
+    let cluster = Processes::start_starvable(3, chosen_binary()).await;
     let mut holders = fleet(&cluster).await;
 
     let quota = PERIOD / 5;

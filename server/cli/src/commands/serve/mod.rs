@@ -137,7 +137,10 @@ fn start(
     if let Err(error) = host::raise_descriptors_max() {
         tracing::warn!(%error, "cannot raise the open file limit");
     }
-    let environment = Environment { log_control, has_own_process: true, ..Environment::default() };
+
+    // Our tests set this, so that their servers keep their leader on a busy machine.
+    let has_own_process = std::env::var_os("TEST_NEVER_STARVED").is_none();
+    let environment = Environment { log_control, has_own_process, ..Environment::default() };
     crate::os::runtime::block_on(serve(config, environment, stay_when_failed))
 }
 
