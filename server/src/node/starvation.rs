@@ -15,6 +15,30 @@ use crate::system::clock::process_cpu_time;
 /// is much shorter than the usual period of a CPU quota, 100 ms.
 const SAMPLE: Duration = Duration::from_millis(10);
 
+/// Observing doubles the CPU time of an idle server. The only voter cannot transfer leadership, and
+/// merely reports starvation, so it skips this many rounds after one in which it was not starved.
+const ROUNDS_SKIPPED_ALONE: u32 = 4;
+
+/// Decides in which rounds to call [`observe`].
+#[derive(Default)]
+pub struct Observations {
+    rounds_to_skip: u32,
+}
+
+impl Observations {
+    /// Starts a round, and returns whether to observe it.
+    pub fn begin_round(&mut self, has_other_voters: bool) -> bool {
+        let is_observed = has_other_voters || self.rounds_to_skip == 0;
+        self.rounds_to_skip =
+            if is_observed { ROUNDS_SKIPPED_ALONE } else { self.rounds_to_skip - 1 };
+        is_observed
+    }
+
+    pub fn on_starved(&mut self) {
+        self.rounds_to_skip = 0;
+    }
+}
+
 /// Waits for `duration`. Returns whether the server could not run for over half of that time.
 pub async fn observe(duration: Duration) -> bool {
     let began = Instant::now();
@@ -38,5 +62,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_thread_whose_timers_fire_on_time_is_not_starved() {
         assert!(!observe(Duration::from_secs(1)).await);
+    }
+
+    #[test]
+    fn only_a_server_that_is_alone_and_not_starved_skips_rounds() {
+        let mut observations = Observations::default();
+        let rounds = [(); 6].map(|()| observations.begin_round(false));
+        assert_eq!(rounds, [true, false, false, false, false, true]);
+
+        observations.on_starved();
+        assert!(observations.begin_round(false));
+        assert!(observations.begin_round(true));
     }
 }

@@ -3,6 +3,7 @@
 mod copies;
 mod crash;
 mod fatal;
+mod idle;
 pub mod lifecycle;
 mod lost_quorum;
 mod mistakes;
