@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 import raftlock
+from raftlock_harness import ROOT
 
 README = Path(__file__).parent.parent / "README.md"
 BLOCKS: list[str] = re.findall(r"```python\n(.*?)```", README.read_text(), re.DOTALL)
@@ -32,6 +33,12 @@ def test_the_code_of_the_readme(client: raftlock.Client) -> None:
     exec(compile(code, "README.md", "exec"), names)  # noqa: S102
     assert done == ["report", "sync", "job"] and names["ran_here"]
     names["test_a_lost_lock_is_reported"]()
+
+
+def test_each_handler_and_job_in_the_readmes_has_a_fault_test() -> None:
+    """The fault tests belong to the full run. This makes the gate reject a snippet that has none."""
+    coverage = ROOT / "tests/external/frameworks/test_snippet_coverage.py"
+    subprocess.run([sys.executable, "-m", "pytest", "--quiet", coverage], check=True)
 
 
 def test_the_readmes_fixture_isolates_each_test(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

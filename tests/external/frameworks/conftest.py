@@ -5,7 +5,7 @@ from pathlib import Path
 from tempfile import mkdtemp
 
 import pytest
-from deployment import Deployment
+from deployment import Deployment, SideBySide
 from projects import Command, build
 from raftlock_harness import ROOT, Rig
 
@@ -20,6 +20,11 @@ def deployment(rig: Rig, built: Callable[[str], Command]) -> Iterator[Deployment
     """Each test has its own server, because the examples have fixed lock names, and leave done marks."""
     with ExitStack() as cleanup:
         yield Deployment(rig, built, cleanup)
+
+
+@pytest.fixture
+def side_by_side(built: Callable[[str], Command]) -> SideBySide:
+    return SideBySide(built)
 
 
 @pytest.fixture

@@ -9,15 +9,19 @@ A blocking step in Python can also hang or fail, and appends `overlaps` instead 
 import json
 import os
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from http.client import HTTPConnection
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 from projects import Command
-from raftlock_harness import PATIENT_ELECTIONS, WAIT_SECONDS, Process, Rig, until
+from raftlock_harness import PATIENT_ELECTIONS, WAIT_SECONDS, Process, Rig, run, until
 from raftlock_harness.rig import LOOPBACK
+from snippets import Snippet
+
+Row = TypeVar("Row", bound=Snippet)
 
 #: The first two hang forever. `error` raises an exception when the step may finish.
 Fault = Literal["sleep", "deadlock", "error"]
@@ -50,6 +54,10 @@ class Host:
 
     def wait_for_output(self, text: str, times: int = 1) -> None:
         self.process.wait_until(f"the host prints {text!r} {times} times", lambda: self.process.output().count(text) >= times)
+
+    def wait_for_loss(self) -> None:
+        """Every client logs a warning after it has signaled the loss of a lock. The host may then exit."""
+        until("the host reports the loss", lambda: "lost" in self.process.output())
 
 
 class Deployment:
@@ -100,6 +108,17 @@ class Deployment:
     def outage(self) -> AbstractContextManager[None]:
         return self._server.process.frozen()
 
+    @contextmanager
+    def server_down(self) -> Iterator[None]:
+        """Unlike in `outage`, connections are refused, so no request is left to be executed afterward."""
+        with self._server.process.killed():
+            yield
+        self._server.wait_until_ready()
+
+    def revoke_now(self, lock: str) -> None:
+        """The holder finds out at its next renewal."""
+        run("raftlock", "revoke", lock, "--now", env=self.env)
+
     def shorten(self, **seconds: float | None) -> None:
         """Sets the times in `projects.TIMES` for the hosts that start from now on. The other times are as shipped."""
         self.env["TIMES"] = json.dumps({name: value for name, value in seconds.items() if value is not None})
@@ -118,6 +137,10 @@ class Deployment:
         [holder] = self.holders(lock)
         return int(holder["owner"].rpartition(":")[2])
 
+    def wait_until_free(self, lock: str) -> None:
+        """A done mark counts as a holder."""
+        self._server.process.wait_until(f"{lock} is free", lambda: not self.holders(lock))
+
     def wait_for_waiters(self, lock: str, count: int) -> None:
         until(f"{lock} has {count} waiters", lambda: len(self.waiters(lock)) == count)
 
@@ -126,6 +149,34 @@ class Deployment:
 
     def _state(self, lock: str) -> Any:
         return self._server.call("RaftLock/GetLock", resource_id=lock)
+
+
+class SideBySide:
+    """Runs a check on all rows of a table concurrently, so that their waits overlap. Each row has its own deployment."""
+
+    def __init__(self, built: Callable[[str], Command]) -> None:
+        self._built = built
+
+    def __call__(self, check: Callable[[Deployment, Row], None], rows: Mapping[str, Row]) -> None:
+        # A compiler could starve the rows that have already started.
+        for row in rows.values():
+            self._built(row.language)
+
+        with ThreadPoolExecutor(len(rows)) as threads:
+            runs = {name: threads.submit(self._run, check, name, row) for name, row in rows.items()}
+
+        failures = {name: error for name, finished in runs.items() if (error := finished.exception())}
+        if failures:
+            raise BaseExceptionGroup(f"failed for {', '.join(failures)}", list(failures.values()))
+
+    def _run(self, check: Callable[[Deployment, Row], None], name: str, row: Row) -> None:
+        with ExitStack() as cleanup:
+            rig = cleanup.enter_context(Rig())
+            try:
+                check(Deployment(rig, self._built, cleanup), row)
+            except Exception as error:
+                error.add_note(f"in the row {name}")
+                raise
 
 
 def kill_with_workers(process: Process) -> None:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import pytest
 from deployment import Deployment, Host
 from raftlock_harness import run, until
+from snippets import GUNICORN
 
 SAVE, LOCK = "/documents/42/save", "document:42"
 ONE_AFTER_THE_OTHER = ["a starts save", "a ends save", "b starts save", "b ends save"]
@@ -24,7 +25,6 @@ class WebServer:
         return deployment.start(name, self.language, self.arguments)
 
 
-GUNICORN = "gunicorn django_site --bind=127.0.0.1:{port} --preload --workers=2 --timeout=0 --graceful-timeout=600 --no-control-socket"
 SERVERS = {
     "fastapi": WebServer("python", "uvicorn fastapi_service:app --port={port}", "Shutting down", -signal.SIGTERM),
     "django": WebServer("python", GUNICORN, "Handling signal: term", 0),

@@ -1,7 +1,6 @@
 import com.sun.net.httpserver.HttpExchange;
 import com.sun.net.httpserver.HttpServer;
 
-import raftlock.NotAcquiredException;
 import raftlock.RaftLock;
 import raftlock.RaftLockException;
 
@@ -12,7 +11,9 @@ import java.nio.file.Files;
 import java.nio.file.Path;
 import java.nio.file.StandardOpenOption;
 import java.time.Duration;
+import java.util.*;
 import java.util.concurrent.*;
+import java.util.concurrent.atomic.*;
 
 /**
  * The Java application. projects.py inserts the README's snippets, and deployment.py describes
@@ -23,13 +24,21 @@ public class Main {
 
     public static void main(String[] arguments) throws Exception {
         switch (arguments[0]) {
+            case "first" -> first();
             case "serve" -> serve(Integer.parseInt(arguments[1]));
             case "timer" -> timer();
+            case "once" -> onEachTrigger(Main::once);
+            case "every" -> onEachTrigger(Main::every);
             case "lead" -> lead();
+            case "lead-in-loop" -> leadInLoop();
             case "overrun" -> overrun();
             case "futures" -> futures();
             default -> throw new IllegalArgumentException(arguments[0]);
         }
+    }
+
+    static void first() throws InterruptedException {
+        // README: var client = RaftLock.create("127.0.0.1:50051");
     }
 
     static void serve(int port) throws IOException {
@@ -55,17 +64,16 @@ public class Main {
     }
 
     static void onSave(HttpExchange exchange) throws IOException {
-        int status = 200;
-        try {
-            // README: try (var guard = client.lock("document:42")
-        } catch (NotAcquiredException busy) {
-            status = 409;
-        } catch (InterruptedException | RaftLockException error) {
-            error.printStackTrace();
-            status = 500;
+        try (exchange) {
+            exchange.sendResponseHeaders(saveDocument(), -1);
+        } catch (InterruptedException error) {
+            throw new IllegalStateException(error);
         }
-        exchange.sendResponseHeaders(status, -1);
-        exchange.close();
+    }
+
+    static int saveDocument() throws InterruptedException {
+        // README: int status = 200;
+        return status;
     }
 
     static void timer() throws Exception {
@@ -87,6 +95,34 @@ public class Main {
     static void report(long triggered) throws InterruptedException {
         System.out.println("triggered " + triggered + ", started " + System.currentTimeMillis());
         step("report");
+    }
+
+    interface Job {
+        void run() throws InterruptedException;
+    }
+
+    /** As with `scheduleAtFixedRate`, an exception ends the schedule. */
+    static void onEachTrigger(Job job) throws InterruptedException, IOException {
+        while (true) {
+            System.out.println("waits for a trigger");
+            while (!Files.deleteIfExists(Path.of("trigger"))) {
+                Thread.sleep(20);
+            }
+
+            job.run();
+        }
+    }
+
+    static void once() throws InterruptedException {
+        // README: boolean ranHere =
+    }
+
+    static void every() throws InterruptedException {
+        // README: try { client.lock("report")
+    }
+
+    static void leadInLoop() throws InterruptedException {
+        // README: client.lock("scheduler").ttl(
     }
 
     static void lead() {
@@ -143,7 +179,12 @@ public class Main {
         step("save");
     }
 
+    static void sendReport() throws InterruptedException {
+        step("report");
+    }
+
     static void runNextJob(long token) throws InterruptedException {
+        System.out.println("works with token " + token);
         step("job");
     }
 

@@ -1,5 +1,5 @@
-// The Go application: `serve PORT`, `timer` or `lead`. projects.py inserts the README's snippets,
-// and deployment.py describes steps.
+// The Go application: `first`, `serve PORT`, `timer`, `every`, `lead` or `lead-with-hook`.
+// projects.py inserts the README's snippets, and deployment.py describes steps.
 package main
 
 import (
@@ -24,9 +24,18 @@ func main() {
 	check(err)
 	defer client.Close()
 
-	modes := map[string]func(*raftlock.Client) error{"serve": serve, "timer": timer, "lead": lead}
+	modes := map[string]func(*raftlock.Client) error{
+		"first":          func(*raftlock.Client) error { first(); return nil },
+		"serve":          serve,
+		"timer":          timer,
+		"every":          onEachTrigger,
+		"lead":           lead,
+		"lead-with-hook": leadWithHook,
+	}
 	check(modes[os.Args[1]](client))
 }
+
+// README: func main() {
 
 func serve(client *raftlock.Client) error {
 	http.HandleFunc("POST /documents/42/save", onSave)
@@ -71,27 +80,70 @@ func timer(client *raftlock.Client) error {
 	return nil
 }
 
+func onEachTrigger(client *raftlock.Client) error {
+	for {
+		fmt.Println("waits for a trigger")
+		for os.Remove("trigger") != nil {
+			time.Sleep(20 * time.Millisecond)
+		}
+
+		if err := every(context.Background(), client, time.Now()); err != nil {
+			return err
+		}
+	}
+}
+
+func every(ctx context.Context, client *raftlock.Client, scheduledAt time.Time) error {
+	// README: ranHere, err := client.Every(
+}
+
 func lead(client *raftlock.Client) error {
 	// README: ctx, stop := signal.NotifyContext(
 }
+
+func leadWithHook(*raftlock.Client) error {
+	ctx := context.Background()
+	servers := []string{os.Getenv("RAFTLOCK_ENDPOINTS")}
+	var lockWait, lockHold, locksLost metric
+	// README: hook := raftlock.HookFunc(
+}
+
+// metric stands in for Prometheus.
+type metric struct{}
+
+func (metric) Observe(float64) {}
+
+func (metric) Inc() {}
+
+func (m metric) WithLabelValues(...string) metric { return m }
 
 func save(ctx context.Context, _ int, _ uint64) error { return step(ctx, "save") }
 
 func sendReport(ctx context.Context) error { return step(ctx, "report") }
 
-func schedule(ctx context.Context, _ *raftlock.Lock) error { return step(ctx, "job") }
+func schedule(ctx context.Context, lock *raftlock.Lock) error {
+	fmt.Println("works with token", lock.Token())
+	return step(ctx, "job")
+}
 
 func step(ctx context.Context, name string) error {
 	record("starts " + name)
-	for !mayFinish(name) {
+	for {
+		// In this order, a step that was canceled before it could finish always fails.
+		isFinished := mayFinish(name)
+		if err := ctx.Err(); err != nil {
+			return err
+		}
+		if isFinished {
+			record("ends " + name)
+			return nil
+		}
+
 		select {
 		case <-ctx.Done():
-			return ctx.Err()
 		case <-time.After(20 * time.Millisecond):
 		}
 	}
-	record("ends " + name)
-	return nil
 }
 
 func record(event string) {
@@ -110,6 +162,6 @@ func mayFinish(step string) bool {
 
 func check(err error) {
 	if err != nil {
-		log.Fatal(err)
+		log.Fatal("failed: ", err)
 	}
 }

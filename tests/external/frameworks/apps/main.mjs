@@ -1,25 +1,22 @@
-// The JavaScript application: `serve PORT`, `timer` or `lead`. projects.py inserts the README's
-// snippets, and deployment.py describes steps.
-import { appendFileSync, existsSync } from "node:fs";
+// The JavaScript application: `first`, `serve PORT`, `timer`, `every` or `lead`. projects.py
+// inserts the README's snippets, and deployment.py describes steps. Nothing here catches an error,
+// so one that escapes a snippet ends the process.
+import { appendFileSync, existsSync, unlinkSync } from "node:fs";
 import { createServer } from "node:http";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Client, LockLost, NotAcquired, Unavailable } from "raftlock";
 
 const client = new Client();
 const [mode, port] = process.argv.slice(2);
-await { serve, timer, lead }[mode]();
+await { first, serve, timer, every, lead }[mode]();
+
+async function first() {
+  // README: const client = new Client("127.0.0.1:50051");
+}
 
 function serve() {
-  const server = createServer(async (_, response) => {
-    const caller = new AbortController();
-    response.on("close", () => caller.abort());
-
-    try {
-      response.statusCode = await saveDocument({ signal: caller.signal });
-    } catch (error) {
-      console.error(error);
-      response.statusCode = 500;
-    }
+  const server = createServer(async (request, response) => {
+    response.statusCode = await saveDocument(request);
     response.end();
   });
 
@@ -46,8 +43,23 @@ function timer() {
   }, 200);
 }
 
+async function every() {
+  const sendReport = ({ signal }) => step("report", signal);
+  for (;;) {
+    console.log("waits for a trigger");
+    while (!existsSync("trigger")) await sleep(20);
+    unlinkSync("trigger");
+
+    // README: const minute = 60_000;
+  }
+}
+
 async function lead() {
-  const runNextJob = async () => {};
+  async function runNextJob({ token, signal }) {
+    console.log(`works with token ${token}`);
+    await sleep(500, null, { signal });
+  }
+
   // README: const stop = new AbortController();
 }
 
