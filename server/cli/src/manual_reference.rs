@@ -38,7 +38,7 @@ The [CLI reference](cli.md) shows the variable of each flag. An empty variable c
 
 ";
 
-const OTHER_VARIABLES: [(&str, &str); 8] = [
+const OTHER_VARIABLES: [(&str, &str); 9] = [
     ("RAFTLOCK_AUTH_TOKEN", "The auth token itself, used when no token file is given."),
     (
         "RAFTLOCK_LOG",
@@ -57,6 +57,10 @@ const OTHER_VARIABLES: [(&str, &str); 8] = [
     (
         "RAFTLOCK_FENCING_TOKEN",
         "Set by `run`, `once` and `elect` for their command: the fencing token.",
+    ),
+    (
+        "RAFTLOCK_SCHEDULED_TIME",
+        "Set by `once --cron` for its command: the run's scheduled time, such as `2027-01-09T02:00:00+01:00`.",
     ),
     ("RAFTLOCK_PROGRAM", "For the clients' test servers: the path of the `raftlock` binary."),
 ];

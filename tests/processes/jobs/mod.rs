@@ -1,5 +1,6 @@
 //! The commands that run a job under a lock: `run`, `once`, `elect` and `hold`.
 
+mod cron;
 pub mod elect;
 mod every;
 pub mod hold;

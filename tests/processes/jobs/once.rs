@@ -173,15 +173,9 @@ fn an_invalid_retention_period_is_rejected_before_anything_runs() {
 #[test]
 fn a_daily_job_is_marked_done_for_20_hours() {
     let server = Server::start();
-    let page = include_str!("../../../docs/guides/cron-jobs.md");
-    let line = page
-        .lines()
-        .find_map(|line| line.strip_prefix("0 2 * * * raftlock "))
-        .expect("it is the example");
-    let line: Vec<&str> =
-        line.split(' ').take_while(|word| *word != "--").chain(["--", "echo", "ran"]).collect();
-    assert_eq!(server.run(&line).exits(0).stdout, "ran\n");
-    assert_eq!(server.run(&line).exits(0).stdout, "");
+    let line = ["once", "report", "--every", "1d", "--", "echo", "ran"];
+    assert_eq!(server.run(line).exits(0).stdout, "ran\n");
+    assert_eq!(server.run(line).exits(0).stdout, "");
     let left = server.run(["get", line[1], "--json"]).exits(0).json()["holders"][0]["remaining_ms"]
         .as_u64();
     let hours = left.expect("a number") as f64 / 3_600_000.0;
@@ -190,7 +184,7 @@ fn a_daily_job_is_marked_done_for_20_hours() {
         .run(["once", "x", "--every", "11s", "--", "true"])
         .exits(2)
         .complains(&["--every", "12s and 366d"]);
-    server.run(["once", "x", "--", "true"]).exits(2).complains(&["--every"]);
+    server.run(["once", "x", "--", "true"]).exits(2).complains(&["--cron"]);
 }
 
 #[test]

@@ -34,7 +34,7 @@ struct JobStart {
     /// The sequence number of the scheduled run. Every host attempts every run.
     run: u64,
     at: u64,
-    keep: Keep,
+    keep: Keep<'static>,
     work: u64,
     fails: bool,
 }
@@ -270,7 +270,7 @@ fn owner() -> Owner {
     Owner::new("host").expect("a valid owner")
 }
 
-fn every(period: u64, min_gap: Option<u64>) -> Keep {
+fn every(period: u64, min_gap: Option<u64>) -> Keep<'static> {
     let schedule = Schedule::every(Duration::from_millis(period));
     Keep::every(min_gap.map_or(schedule, |gap| schedule.min_gap(Duration::from_millis(gap))))
 }
@@ -292,7 +292,12 @@ fn retention(keep: Keep, elapsed_ms: u64) -> Ttl {
 
 /// Starts a run on three hosts at each of the `times`, up to `delay` late. On one host, one command
 /// in ten fails.
-fn on_three_hosts(times: &[u64], keep: Keep, delay: u64, random: &mut StdRng) -> Vec<JobStart> {
+fn on_three_hosts(
+    times: &[u64],
+    keep: Keep<'static>,
+    delay: u64,
+    random: &mut StdRng,
+) -> Vec<JobStart> {
     let mut starts = Vec::new();
     for (run, time) in (0..).zip(times) {
         let work = random.random_range(1..=period(keep) / 10);
