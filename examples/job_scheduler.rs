@@ -23,17 +23,13 @@ use std::time::Duration;
 
 use anyhow::Result;
 use croner::Cron;
-use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use jiff::{Timestamp, ZonedDateTime};
 use raftlock::{Client, LockGuard, Schedule};
 
 /// The job's schedule. The first of the six fields is seconds: `0 0 2 * * *` is 02:00 UTC
-/// every day.
+/// every day. The hosts' clocks must agree to within a sixth of the shortest interval.
 const CRON: &str = "*/2 * * * * *";
-
-/// The shortest interval in `CRON`. Change the two together. The hosts' clocks must agree to within
-/// a sixth of the period.
-const PERIOD: Duration = Duration::from_secs(2);
 
 /// How long the other schedulers wait for one that has crashed. In production, use 30 s, which
 /// survives longer outages.
@@ -50,19 +46,28 @@ const TTL: Duration = Duration::from_secs(5);
 async fn schedule(client: &Client) -> Result<()> {
     let cron = Cron::from_str(CRON)?;
     loop {
-        let now = Timestamp::now();
-        let due =
-            cron.find_next_occurrence(&now.to_zoned_datetime(TimeZone::UTC), false)?.timestamp();
-        tokio::time::sleep(now.duration_until(due).try_into()?).await;
+        let now = Timestamp::now().to_zoned_datetime(TimeZone::UTC);
+        let due = cron.find_next_occurrence(&now, false)?;
+        let period = period_at(&cron, &due)?;
+        tokio::time::sleep(now.duration_until(&due).try_into()?).await;
 
         // All runs use the same lock name, which keeps them from overlapping.
         let lock = client.lock("report").ttl(TTL);
-        let schedule = Schedule::every(PERIOD).started_at(due.try_into()?);
+        let due = due.timestamp();
+        let schedule = Schedule::every(period).started_at(due.try_into()?);
         let run = lock.every(schedule, async move |guard| job(guard, due).await);
         if let Err(error) = run.await {
             eprintln!("the report of {due}: {error:#}");
         }
     }
+}
+
+/// The shorter of the intervals before and after `due`, so that neither this run nor the next looks
+/// like a repeat.
+fn period_at(cron: &Cron, due: &ZonedDateTime) -> Result<Duration> {
+    let previous = cron.find_previous_occurrence(due, false)?;
+    let next = cron.find_next_occurrence(due, false)?;
+    Ok(due.duration_since(&previous).min(due.duration_until(&next)).try_into()?)
 }
 
 /// Replace this body with your job, which is canceled if the lock is lost. Pass blocking work to
