@@ -9,6 +9,7 @@ use std::process::Command;
 use crate::support::cli::{Running, Server, finish};
 use crate::support::run::{Held, is_dead, kill};
 use crate::support::slow_fsync::compile_library;
+use crate::support::until_idle;
 
 /// A job whose two background tasks finish when the files `go` and `a` exist. `timeout` moves the
 /// second one to its own process group.
@@ -95,11 +96,11 @@ fn a_revocation_terminates_the_tasks_and_sets_no_mark() {
 }
 
 #[test]
-fn a_signal_after_the_notice_terminates_the_tasks_and_the_job_fails_but_is_not_repeated() {
+fn a_signal_terminates_the_tasks_and_the_job_is_not_marked_done() {
     let server = Server::start();
     // A service manager signals the tasks too, so they may exit first.
     for (signal, signals_tasks) in
-        [(libc::SIGTERM, false), (libc::SIGTERM, true), (libc::SIGHUP, false)]
+        [(libc::SIGTERM, false), (libc::SIGTERM, true), (libc::SIGQUIT, true)]
     {
         let mut job = Held::start(shell(&server, "once job --keep=1h", LEFTOVERS));
         job.run.line(|line| line.contains("until its background tasks exit").then_some(()));
@@ -115,18 +116,55 @@ fn a_signal_after_the_notice_terminates_the_tasks_and_the_job_fails_but_is_not_r
         assert_eq!(job.run.wait().code(), Some(1));
         assert!(job.run.rest().contains("or use --leave-background"));
         assert!(leftovers.into_iter().all(is_dead));
-        assert!(is_done(&server));
-        server.run(["revoke", "job"]).exits(0);
+        assert_eq!(server.run(["get", "job"]).stdout, "job is free\n");
     }
+}
+
+/// A closed terminal sends SIGHUP.
+#[test]
+fn a_hangup_or_a_reload_signal_leaves_the_tasks_running() {
+    let (server, dir) = (Server::start(), tempfile::tempdir().unwrap());
+    let mut job = start(job(&server, dir.path(), "once job --keep=1h"));
+    for signal in [libc::SIGHUP, libc::SIGUSR1, libc::SIGUSR2] {
+        job.signal(signal);
+    }
+    until_idle(job.id());
+
+    fs::write(dir.path().join("go"), "").unwrap();
+    assert_eq!(job.wait().code(), Some(0));
+    assert!(dir.path().join("b").exists() && is_done(&server));
 }
 
 #[test]
 fn the_lock_delay_applies_after_tasks_are_terminated() {
-    let (server, dir) = (Server::start(), tempfile::tempdir().unwrap());
-    let mut job = start(job(&server, dir.path(), "run job --lock-delay=60s"));
-    job.signal(libc::SIGTERM);
-    assert_eq!(job.wait().code(), Some(1));
-    server.run(["lock", "job"]).exits(75);
+    for command in ["run job --lock-delay=60s", "once job --keep=1h --lock-delay=60s"] {
+        let (server, dir) = (Server::start(), tempfile::tempdir().unwrap());
+        let mut job = start(job(&server, dir.path(), command));
+        job.signal(libc::SIGTERM);
+        assert_eq!(job.wait().code(), Some(1));
+
+        server.run(["lock", "job"]).exits(75);
+        assert!(!is_done(&server));
+    }
+}
+
+#[test]
+fn a_value_after_a_switch_is_not_taken_for_the_command() {
+    let server = Server::start();
+    let run = |line: &str| server.run(line.split(' '));
+    for line in [
+        "once job --keep=1h --leave-background true ./job.sh",
+        "once job --keep=1h --leave-background true -- ./job.sh",
+        "run job --shared false ./job.sh",
+        "elect job --signal-command-only true ./job.sh",
+    ] {
+        run(line).exits(2).complains(&["takes no value"]);
+    }
+    assert!(!is_done(&server));
+
+    run("run job --leave-background true").exits(0);
+    run("run job -- true ./job.sh").exits(0);
+    assert_eq!(run("run job echo log -- path").exits(0).stdout, "log -- path\n");
 }
 
 #[test]

@@ -35,7 +35,7 @@ const FORWARDED: [i32; 11] = [
 const TERMINATING: [i32; 2] = [libc::SIGTERM, libc::SIGINT];
 
 /// Signals that ask a service to reload its configuration or reopen its logs.
-const RELOADING: [i32; 3] = [libc::SIGHUP, libc::SIGUSR1, libc::SIGUSR2];
+pub const RELOADING: [i32; 3] = [libc::SIGHUP, libc::SIGUSR1, libc::SIGUSR2];
 
 /// How long tokio may take to report a signal that has already been delivered.
 const REPORT_LIMIT: Duration = Duration::from_millis(10);
