@@ -38,7 +38,7 @@ The [CLI reference](cli.md) shows the variable of each flag. An empty variable c
 
 ";
 
-const OTHER_VARIABLES: [(&str, &str); 9] = [
+const OTHER_VARIABLES: [(&str, &str); 10] = [
     ("RAFTLOCK_AUTH_TOKEN", "The auth token itself, used when no token file is given."),
     (
         "RAFTLOCK_LOG",
@@ -53,6 +53,10 @@ const OTHER_VARIABLES: [(&str, &str); 9] = [
     (
         "RAFTLOCK_NAME",
         "Set by `run`, `once` and `elect` for their command: the lock name. They also set `RAFTLOCK_ID` to the owner.",
+    ),
+    (
+        "RAFTLOCK_GENERATED_ID",
+        "Set by `run`, `once` and `elect` for their command if they have generated the owner. While it equals `RAFTLOCK_ID`, `unlock` and `renew` check the session.",
     ),
     (
         "RAFTLOCK_FENCING_TOKEN",

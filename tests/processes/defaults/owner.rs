@@ -32,6 +32,29 @@ fn a_script_that_was_denied_a_lock_can_neither_release_nor_renew_it() {
     elsewhere(&server, "unlock job --id=cli-client").exits(0);
 }
 
+/// Like two jobs of a cron daemon that runs under `elect`.
+#[cfg(target_os = "linux")]
+#[test]
+fn scripts_that_inherit_a_generated_owner_cannot_act_on_each_others_locks() {
+    let server = Server::start();
+    let below = |wrapper: &str, script: &str| {
+        let script = format!("raftlock lock job --ttl=1h || exit 9; {script}");
+        let done = server.run(wrapper.split(' ').chain(["--", "sh", "-c", &script]));
+        server.run(["revoke", "job", "--now"]);
+        done
+    };
+
+    for wrapper in ["elect a", "once b --keep=1h", "run c -- raftlock run d"] {
+        let script = "setsid -w raftlock renew job || setsid -w raftlock unlock job";
+        below(wrapper, script).exits(75).complains(&["this once"]);
+    }
+
+    below("run a", "raftlock renew job && raftlock unlock job").exits(0);
+    below("run a", "setsid -w raftlock unlock job --id \"$RAFTLOCK_ID\"").exits(0);
+    below("run a --id ann", "setsid -w raftlock unlock job").exits(0);
+    below("run a -- env RAFTLOCK_ID=ann raftlock run b", "setsid -w raftlock unlock job").exits(0);
+}
+
 #[test]
 fn one_shell_is_one_caller_in_pipelines_and_under_wrappers() {
     let server = Server::start();

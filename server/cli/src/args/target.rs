@@ -14,6 +14,7 @@ use raftlock::{Client, ClientBuilder};
 use raftlock_server::auth::TOKEN_PREFIX;
 use raftlock_server::host;
 
+use crate::args::env::GENERATED_OWNER;
 use crate::output::failure::Failure;
 
 /// The variable that contains an auth token. It has no flag, because other users could see the
@@ -56,7 +57,8 @@ pub struct Target {
     /// Anyone who passes the same owner name can renew and release the locks that you acquired
     /// with `lock`. Without --id, only commands in the same session on the same host or container can.
     ///
-    /// `run`, `once` and `elect` pass the owner name to their command in RAFTLOCK_ID.
+    /// `run`, `once` and `elect` pass the owner name to their command in RAFTLOCK_ID. If they
+    /// have generated that name, the limit to one session still applies.
     #[arg(
         long,
         global = true,
@@ -68,6 +70,10 @@ pub struct Target {
     /// Whether `id` was given.
     #[arg(skip)]
     pub has_id: bool,
+    /// Whether the user has chosen `id`. Otherwise several scripts may share it, because it is the
+    /// default, or an enclosing `run` has generated it.
+    #[arg(skip)]
+    pub has_chosen_id: bool,
     /// Whether the servers were given on the command line.
     #[arg(skip)]
     pub is_named: bool,
@@ -141,8 +147,11 @@ impl Target {
 
         let has_id =
             matches.value_source("id").is_some_and(|source| source != ValueSource::DefaultValue);
+        let is_generated = std::env::var(GENERATED_OWNER).is_ok_and(|owner| owner == self.id);
+        let has_chosen_id = is_given("id") || (has_id && !is_generated);
+
         let is_named = has_host_or_port || is_given("endpoints");
-        Ok(Target { endpoints, has_id, is_named, environment, certificates, ..self })
+        Ok(Target { endpoints, has_id, has_chosen_id, is_named, environment, certificates, ..self })
     }
 
     /// Why the auth token or the certificates could not be reloaded, if the last attempt has failed.

@@ -1,8 +1,9 @@
-//! Tells apart the scripts that share the default owner name.
+//! Tells apart the scripts that share an owner name that they have not chosen.
 //!
-//! Without `--id`, every script is `cli-client`, so the server would let one release or renew
-//! another's lock. `lock` therefore records its *caller* in the grant's metadata: the host, the
-//! container and the session. `unlock` and `renew` then send the fencing token of their own caller's grant.
+//! Without `--id`, every script is `cli-client`, or has the owner of the `run` above it, so the
+//! server would let one release or renew another's lock. `lock` therefore records its *caller* in
+//! the grant's metadata: the host, the container and the session. `unlock` and `renew` then send the
+//! fencing token of their own caller's grant.
 //!
 //! The parent process would be a worse identity: it differs under `$(…|…)`, `make` and `timeout`.
 

@@ -68,7 +68,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         None => (Mode::Exclusive, (0, 0)),
     };
     let mut metadata = BTreeMap::from_iter(args.hold.metadata);
-    if !target.has_id {
+    if !target.has_chosen_id {
         metadata.insert(caller::KEY.to_owned(), caller::current());
     }
 
@@ -130,7 +130,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     }
 
     if let Err(calls::NoResponse::Rejected(status)) = &result
-        && !target.has_id
+        && !target.has_chosen_id
         && status.message().starts_with("metadata")
     {
         return Err(Failure::Usage(format!(

@@ -49,7 +49,7 @@ pub struct Args {
 /// Renews the lock, or reports that it is not held.
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let LeaseArgs { resource, ttl } = args.lease;
-    let grant = match target.has_id {
+    let grant = match target.has_chosen_id {
         true => None,
         false => Some(Grant::find(&resource, args.token, target).await?),
     };

@@ -58,7 +58,7 @@ pub struct Args {
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let name = &args.resource;
     // Sending a fencing token keeps a retry from releasing a later grant.
-    let grant = match (target.has_id, args.token) {
+    let grant = match (target.has_chosen_id, args.token) {
         (false, token) => Some(Grant::find(name, token, target).await?),
         (true, None) => Grant::of_owner(name, target).await?,
         (true, Some(_)) => None,
