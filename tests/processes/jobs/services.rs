@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use crate::support::cli::{Running, Server, finish, raftlock, until};
-use crate::support::run::{Held, RUN_FOREVER, is_dead, parent};
+use crate::support::run::{Held, RUN_FOREVER, is_dead, parent, state};
 use crate::support::{Processes, signal_process, tested_binary};
 
 const RELOADS: [i32; 3] = [libc::SIGHUP, libc::SIGUSR1, libc::SIGUSR2];
@@ -227,4 +227,62 @@ fn stopping_an_example_unit_signals_the_command_once_and_frees_the_lock() {
         assert_eq!(signals(), 1);
         assert_eq!(server.run(["get", flags[1], "--json"]).exits(0).json()["holder_count"], 0);
     }
+}
+
+/// A service that creates a file for each SIGTSTP and SIGWINCH, like Sidekiq or Apache.
+const HANDLES_TSTP_AND_WINCH: &str = "trap ': > quiet' TSTP; trap ': > graceful' WINCH
+    echo $$ > child.new; mv child.new child; while :; do sleep 0.05; done";
+
+#[test]
+fn without_a_terminal_sigtstp_reaches_the_service_and_stops_no_candidate() {
+    let server = Server::start();
+    let mut leader = service(running(&server, &["elect", "k"], HANDLES_TSTP_AND_WINCH));
+    leader.process("child");
+    let standby = service(running(&server, &["elect", "k"], HANDLES_TSTP_AND_WINCH));
+    until_counts(&server, 1, 1);
+
+    leader.run.signal(libc::SIGTSTP);
+    standby.run.signal(libc::SIGTSTP);
+    until("the service gets the signal", || leader.has("quiet"));
+
+    leader.run.signal(libc::SIGTERM);
+    assert_eq!(leader.run.wait().code(), Some(143));
+    standby.process("child");
+    assert!(!standby.has("quiet"));
+}
+
+#[test]
+fn without_a_terminal_a_leader_stops_if_sigtstp_stops_its_command() {
+    let server = Server::start();
+    let script = "echo $$ > child.new; mv child.new child; exec sleep 600";
+    let leader = service(running(&server, &["elect", "k"], script));
+    let processes = [leader.run.id(), leader.process("child")];
+
+    leader.run.signal(libc::SIGTSTP);
+    until("both are stopped", || processes.map(state) == [Some('T'); 2]);
+    leader.run.signal(libc::SIGCONT);
+    until("both run", || !processes.map(state).contains(&Some('T')));
+}
+
+/// Under `once`, a service that stops gracefully would be marked done.
+#[test]
+fn only_elect_forwards_sigwinch() {
+    let server = Server::start();
+    let leader = service(running(&server, &["elect", "k"], HANDLES_TSTP_AND_WINCH));
+    let job = service(running(&server, &["once", "job", "--keep=1h"], HANDLES_TSTP_AND_WINCH));
+    leader.process("child");
+    job.process("child");
+    let standby = service(running(&server, &["elect", "k"], HANDLES_TSTP_AND_WINCH));
+    until_counts(&server, 1, 1);
+
+    for held in [&leader, &job, &standby] {
+        held.run.signal(libc::SIGWINCH);
+    }
+    until("the leader's service gets the signal", || leader.has("graceful"));
+
+    // A later signal shows that the job's command has had time to get the first.
+    job.run.signal(libc::SIGTSTP);
+    until("the job gets the later signal", || job.has("quiet"));
+    assert!(!job.has("graceful"));
+    until_counts(&server, 1, 1);
 }

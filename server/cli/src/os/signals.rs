@@ -47,8 +47,13 @@ pub enum SignalRequest {
     CheckChild,
     /// Forward this signal to the command.
     Forward(i32),
-    /// Stop until SIGCONT.
+    /// SIGTSTP with a terminal: stop until SIGCONT.
     Suspend,
+    /// SIGTSTP without a terminal: let the command decide whether to stop. Some services, such as
+    /// Sidekiq, only stop taking new work.
+    OfferSuspend,
+    /// SIGWINCH under `elect`: pass it on to the command, if one is running.
+    Resize,
     /// SIGTTIN or SIGTTOU: a process in this group was stopped for using the terminal.
     ReturnTerminal,
 }
@@ -64,7 +69,7 @@ pub struct Signals {
 }
 
 impl Signals {
-    /// Listens for the signals in [`FORWARDED`].
+    /// Listens for the signals in [`FORWARDED`], and for SIGTSTP if there is no terminal.
     pub fn listen() -> Result<Signals, Failure> {
         let mut signals = Signals {
             streams: Vec::new(),
@@ -74,15 +79,22 @@ impl Signals {
         for number in FORWARDED {
             signals.add(number, SignalRequest::Forward(number))?;
         }
+        // From the start, so that a reload does not freeze a standby.
+        if !signals.has_terminal {
+            signals.add(libc::SIGTSTP, SignalRequest::OfferSuspend)?;
+        }
 
         mask_reloads(libc::SIG_UNBLOCK);
         Ok(signals)
     }
 
-    /// Also listens for SIGCHLD and SIGTSTP, which matter once the command is running.
+    /// Also listens for SIGCHLD and a terminal's SIGTSTP, which matter once the command is running.
     pub fn add_job_control_signals(&mut self) -> Result<(), Failure> {
         self.add(libc::SIGCHLD, SignalRequest::CheckChild)?;
-        self.add(libc::SIGTSTP, SignalRequest::Suspend)
+        if self.has_terminal {
+            self.add(libc::SIGTSTP, SignalRequest::Suspend)?;
+        }
+        Ok(())
     }
 
     /// Also listens for the signal `number`.

@@ -22,7 +22,7 @@ const EXAMPLES: &str = "Examples:
 ///
 /// When CMD exits, `elect` exits with the same code, so run `elect` under a service manager that
 /// restarts it. Any processes that CMD leaves behind are terminated. Environment variables and
-/// signals are handled as in `raftlock run`.
+/// signals are handled as in `raftlock run`, and SIGWINCH is forwarded too.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
