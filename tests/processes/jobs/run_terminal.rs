@@ -420,6 +420,6 @@ fn ctrl_c_ends_the_wait_for_background_tasks_and_stops_the_calling_script() {
         script.types(CTRL_C);
         script.is_interrupted();
         script.shows("which was terminated");
-        assert_eq!(server.run(["get", name, "--json"]).json()["holders"][0]["done"], true);
+        assert_eq!(server.run(["get", name, "--json"]).json()["free"], true);
     }
 }
