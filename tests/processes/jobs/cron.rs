@@ -15,7 +15,7 @@ use serde_json::json;
 
 use crate::support::Processes;
 use crate::support::cli::{Done, Running, Server, finish, raftlock, until};
-use crate::support::slow_fsync::compile_library;
+use crate::support::shifted_clock::ShiftedClock;
 
 const HOUR: Duration = Duration::from_hours(1);
 const PRINT_TIME: &str = "echo $RAFTLOCK_SCHEDULED_TIME";
@@ -84,16 +84,14 @@ fn a_late_run_names_its_scheduled_time_and_zone() {
 #[test]
 fn an_early_timer_waits_for_the_scheduled_time_without_the_lock() {
     let (server, dir) = (Server::start(), tempfile::tempdir().expect("a directory"));
-    let library = dir.path().join("ahead.so");
-    compile_library(include_str!("clock_ahead.c"), &library);
 
     let scheduled = whole_minute(Timestamp::now() + Duration::from_mins(4));
     let mut waiting = Running::start(job(&server, &daily_at(scheduled), "true"));
 
     // This host's clock is three seconds before the scheduled time.
-    let ahead = scheduled.as_second() - 3 - Timestamp::now().as_second();
+    let clock = ShiftedClock::set_to(scheduled - Duration::from_secs(3), dir.path());
     let mut early = job(&server, &daily_at(scheduled), &format!("{PRINT_TIME}; date +%s"));
-    early.env("LD_PRELOAD", library).env("CLOCK_AHEAD", ahead.to_string());
+    clock.apply(&mut early);
     let output = finish(early).exits(0).stdout;
 
     let started = output.strip_prefix(&printed(scheduled)).expect(&output).trim();

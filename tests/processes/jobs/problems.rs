@@ -220,7 +220,7 @@ fn a_waiter_reports_a_cluster_that_never_had_a_leader() {
 
 #[test]
 fn the_short_help_starts_with_the_main_flag_and_shows_the_real_default_owner() {
-    for (command, first) in [("run", "--wait"), ("once", "--every"), ("elect", "--ttl")] {
+    for (command, first) in [("run", "--wait"), ("once", "--cron"), ("elect", "--ttl")] {
         let help = finish(raftlock([command, "-h"])).exits(0).stdout;
         assert_eq!(help.split_whitespace().find(|word| word.starts_with("--")), Some(first));
         assert!(help.contains("HOST:PID") && !help.contains("cli-client]"), "{help}");

@@ -5,9 +5,12 @@
 use std::path::Path;
 use std::process::Command;
 
+use jiff::civil::date;
+use jiff::tz::TimeZone;
 use tempfile::TempDir;
 
 use crate::support::cli::{Done, Running, Server, clean_command, finish, until};
+use crate::support::shifted_clock::ShiftedClock;
 use crate::support::tested_binary;
 
 const GUIDES: [&str; 3] = [
@@ -28,14 +31,19 @@ fn recipe(text: &str) -> &'static str {
 struct Host {
     server: Server,
     dir: TempDir,
+    /// Starts at 02:00, so that no test crosses a scheduled time.
+    clock: ShiftedClock,
 }
 
 impl Host {
     fn with(scripts: &[(&str, &str)]) -> Host {
-        let host = Host {
-            server: Server::start(),
-            dir: tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory"),
-        };
+        let server = Server::start();
+        let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
+        let zone = TimeZone::try_system_with_tz_env(None).unwrap_or(TimeZone::UTC);
+        let monday_night = zone.to_timestamp(date(2027, 1, 11).at(2, 0, 0, 0)).expect("a time");
+        let clock = ShiftedClock::set_to(monday_night, dir.path());
+        let host = Host { server, dir, clock };
+
         // A file that this process wrote could still be open in another test's fork, and so could
         // not be executed.
         for (name, body) in scripts {
@@ -53,7 +61,10 @@ impl Host {
         command
             .current_dir(&self.dir)
             .env("PATH", path)
-            .env("RAFTLOCK_ENDPOINTS", &self.server.address);
+            .env("RAFTLOCK_ENDPOINTS", &self.server.address)
+            .env_remove("TZ")
+            .env_remove("CRON_TZ");
+        self.clock.apply(&mut command);
         command
     }
 
@@ -67,6 +78,20 @@ impl Host {
 
     fn until_exists(&self, name: &str) {
         until(name, || self.dir.path().join(name).exists());
+    }
+}
+
+#[test]
+fn the_crontab_lines_run_their_job_once() {
+    for (text, time) in [("PATH=", "2027-01-11T02:00:00"), ("CRON_TZ=", "T02:00:00+01:00")] {
+        let host = Host::with(&[("report.sh", "echo $RAFTLOCK_SCHEDULED_TIME")]);
+        let (_, line) = recipe(text).split_once("* * * ").expect("a crontab line");
+        assert!(!line.contains('%'), "cron would end the command there");
+
+        let printed = host.run(line).exits(0).stdout;
+        assert!(printed.contains(time), "{printed}");
+        let skipped = host.run(line).exits(0);
+        assert_eq!(skipped.stdout + &skipped.stderr, "");
     }
 }
 

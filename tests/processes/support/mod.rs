@@ -4,6 +4,7 @@
 pub mod cli;
 pub mod one_way_link;
 pub mod run;
+pub mod shifted_clock;
 pub mod slow_fsync;
 
 use std::collections::BTreeMap;
