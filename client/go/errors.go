@@ -34,7 +34,8 @@ var (
 	ErrClosed = errors.New("raftlock: client is closed")
 )
 
-// LossCause says why a lock was lost. Its values are suitable as metric labels.
+// LossCause says why a lock was lost. Its values are suitable as metric labels. Later releases may
+// add causes, so a switch needs a default branch.
 type LossCause string
 
 // The causes of a loss.

@@ -21,7 +21,8 @@ const (
 	droppedInterval = time.Second
 )
 
-// EventKind says what an [Event] reports. Its values are suitable as metric labels.
+// EventKind says what an [Event] reports. Its values are suitable as metric labels. Later releases
+// may add kinds, so a switch needs a default branch.
 type EventKind string
 
 // The kinds of events. Each hold has one EventAcquired, followed by exactly one EventReleased or
@@ -29,6 +30,10 @@ type EventKind string
 const (
 	// EventAcquired reports an acquisition, with Names, Token and Waited.
 	EventAcquired EventKind = "acquired"
+	// EventFailed reports a call that failed to acquire its locks, with Names, Waited and Failure.
+	// Each such call reports one, however often it has retried. A skipped job reports none, and
+	// neither does a wait that is ended by [Client.Close] or by its context, even by a deadline.
+	EventFailed EventKind = "failed"
 	// EventReleased reports a release or a done mark, with Names, Token and Held.
 	EventReleased EventKind = "released"
 	// EventLost reports a loss, with Names, Token, Held, Cause and Err.
@@ -45,11 +50,12 @@ type Event struct {
 	Kind     EventKind
 	Names    []string      // the lock names
 	Token    uint64        // the fencing token
-	Waited   time.Duration // how long the acquisition took
+	Waited   time.Duration // how long the acquisition took to succeed or fail
 	Held     time.Duration // how long the lock was held
 	Cause    LossCause
 	Endpoint string // the server that failed, as host:port
 	Err      error  // why the lock was lost or the server failed
+	Failure  FailureKind
 }
 
 // Hook receives a client's events in order, on a separate goroutine. A slow hook never delays a
@@ -134,6 +140,9 @@ func (r *reporter) write(e Event) {
 	switch log, name := r.logger(), strings.Join(e.Names, ","); e.Kind {
 	case EventAcquired:
 		log.Debug("raftlock: lock acquired", "lock", name, "token", e.Token, "waited", e.Waited)
+	case EventFailed:
+		log.Debug("raftlock: lock not acquired",
+			"lock", name, "failure", string(e.Failure), "waited", e.Waited)
 	case EventReleased:
 		log.Debug("raftlock: lock released", "lock", name, "token", e.Token, "held", e.Held)
 	case EventLost:

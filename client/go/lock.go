@@ -73,7 +73,7 @@ func (c *Client) TryLock(ctx context.Context, name string, options ...Option) (*
 // hold acquires a lock within ctx. The lock's context is a child of parent.
 func (c *Client) hold(ctx, parent context.Context, t terms, atClose func(*Lock)) (*Lock, error) {
 	if err := cmp.Or(t.check(), c.checkNesting(ctx, t)); err != nil {
-		return nil, err
+		return nil, c.reportFailure(t, 0, err)
 	}
 	isVerbose := c.events.isVerbose() // before the grant, because the logger may block
 	ctx, leave, err := c.enter(ctx)
@@ -84,6 +84,9 @@ func (c *Client) hold(ctx, parent context.Context, t terms, atClose func(*Lock))
 	began := now()
 	leases, err := c.backend.acquire(ctx, t, began)
 	if err != nil {
+		if !isCancellation(ctx, err) {
+			c.reportFailure(t, now()-began, err)
+		}
 		return nil, err
 	}
 	if c.open.Err() != nil || ctx.Err() != nil {

@@ -42,6 +42,20 @@ func TestStubDeniesUntilItGrants(t *testing.T) {
 	}
 }
 
+func TestStubReportsItsDenials(t *testing.T) {
+	var events []string
+	stub := raftlocktest.NewStub(raftlock.Config{Hook: raftlock.HookFunc(func(e raftlock.Event) {
+		events = append(events, string(e.Kind), string(e.Failure))
+	})})
+	stub.Deny("a")
+	stub.TryLock(t.Context(), "a")
+	stub.Lock(t.Context(), "a", raftlock.Wait(time.Hour))
+	stub.Close()
+	if story := strings.Join(events, " "); story != "failed busy failed timeout" {
+		t.Fatalf("got the events %q", story)
+	}
+}
+
 func TestStubLosesALeaderAndTellsTheHook(t *testing.T) {
 	losses := 0
 	stub := raftlocktest.NewStub(raftlock.Config{Logger: slog.New(slog.DiscardHandler), Hook: raftlock.HookFunc(func(e raftlock.Event) {

@@ -39,8 +39,8 @@ func NewStub(config raftlock.Config) *Stub {
 }
 
 // Deny makes the lock unavailable until [Stub.Grant] is called. TryLock and calls with
-// [raftlock.Wait] fail immediately with [raftlock.ErrNotAcquired]. Other calls wait. Current
-// holders are not affected.
+// [raftlock.Wait] fail immediately with [raftlock.ErrNotAcquired], and report
+// [raftlock.EventFailed]. Other calls wait. Current holders are not affected.
 func (s *Stub) Deny(name string) {
 	s.cluster.mu.Lock()
 	defer s.cluster.mu.Unlock()

@@ -93,6 +93,8 @@ func hook(mode string) raftlock.Hook {
 		switch name := strings.Join(e.Names, ","); e.Kind {
 		case raftlock.EventAcquired:
 			fmt.Println("event", e.Kind, name, e.Token, e.Waited.Milliseconds())
+		case raftlock.EventFailed:
+			fmt.Println("event", e.Kind, name, e.Waited.Milliseconds(), e.Failure)
 		case raftlock.EventReleased:
 			fmt.Println("event", e.Kind, name, e.Token, e.Held.Milliseconds())
 		case raftlock.EventLost:

@@ -104,7 +104,7 @@ func lead(client *raftlock.Client) error {
 func leadWithHook(*raftlock.Client) error {
 	ctx := context.Background()
 	servers := []string{os.Getenv("RAFTLOCK_ENDPOINTS")}
-	var lockWait, lockHold, locksLost metric
+	var lockWait, lockHold, lockFailures, locksLost metric
 	// README: hook := raftlock.HookFunc(
 }
 
