@@ -18,8 +18,8 @@ export class StubClient extends Client {
   /** Ignores the connection options and the environment. */
   constructor(options?: ClientOptions);
   /**
-   * Makes the lock unavailable. `tryLock` and calls with a `wait` fail immediately. Other calls
-   * wait for `grant`.
+   * Makes the lock unavailable. `tryLock` and calls with a `wait` fail immediately, with a
+   * `failed` event. Other calls wait for `grant`.
    */
   deny(name: string): void;
   /** Undoes `deny`. */

@@ -3,6 +3,14 @@
 "use strict";
 const { channel } = require("./builtins.js").diagnosticsChannel;
 const { debuglog, inspect } = require("./builtins.js").util;
+const {
+  AlreadyDone,
+  InvalidArgument,
+  LimitReached,
+  NotAcquired,
+  PermissionDenied,
+  Unavailable,
+} = require("./errors.js");
 const { withJSON } = require("./json.js");
 
 const events = channel("raftlock");
@@ -24,11 +32,25 @@ class Reporter {
 
   /** @param {() => LockEvent} create Called only if there is a listener. */
   emit(create) {
-    if (!this.#hook && !this.#logger && !events.hasSubscribers) return;
-    const event = withJSON(create());
-    if (this.#logger) this.#log(...describe(event));
-    events.publish(event);
-    this.notify("onEvent", this.#hook, event);
+    if (!this.#hasListener()) return;
+    this.#publish(create());
+  }
+
+  /**
+   * Reports the error that ends an acquire call.
+   * @param {unknown} error
+   * @param {unknown} names As the caller passed them, so they may be invalid.
+   * @param {number} wait The call's limit on its wait.
+   * @param {number} waitTime
+   */
+  emitFailure(error, names, wait = 0, waitTime = 0) {
+    if (!this.#hasListener()) return;
+    this.#publish({
+      type: "failed",
+      names: /** @type {string[]} */ ([names].flat().filter((name) => typeof name === "string")),
+      waitTime,
+      failure: failureKind(error, wait),
+    });
   }
 
   /**
@@ -66,6 +88,18 @@ class Reporter {
     }
   }
 
+  #hasListener() {
+    return Boolean(this.#hook || this.#logger) || events.hasSubscribers;
+  }
+
+  /** @param {LockEvent} event */
+  #publish(event) {
+    withJSON(event);
+    if (this.#logger) this.#log(...describe(event));
+    events.publish(event);
+    this.notify("onEvent", this.#hook, event);
+  }
+
   /**
    * @param {keyof import("../types.js").Logger} level
    * @param {string} message
@@ -85,6 +119,21 @@ async function attempt(action) {
 }
 
 /**
+ * @param {unknown} error
+ * @param {number} wait
+ * @returns {import("../types.js").FailureKind}
+ */
+function failureKind(error, wait) {
+  if (error instanceof NotAcquired) return wait > 0 ? "timeout" : "busy";
+  if (error instanceof AlreadyDone) return "done";
+  if (error instanceof Unavailable) return "unavailable";
+  if (error instanceof PermissionDenied) return "permission_denied";
+  if (error instanceof LimitReached) return "limit_reached";
+  if (error instanceof InvalidArgument) return "invalid_argument";
+  return "other";
+}
+
+/**
  * @param {LockEvent} event
  * @returns {[keyof import("../types.js").Logger, string]}
  */
@@ -94,6 +143,10 @@ function describe(event) {
   }
   if (event.type === "skipped") {
     return ["debug", `skipped ${event.name}: the job is done or not due`];
+  }
+  if (event.type === "failed") {
+    const names = event.names.join(", ");
+    return ["debug", `failed to acquire ${names} (${event.failure}, waited ${event.waitTime} ms)`];
   }
   if (event.type === "lost") {
     return [

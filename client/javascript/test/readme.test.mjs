@@ -123,3 +123,20 @@ it("reaches the README's test server despite the application's variables", async
     ${blockWith("await startServer()")}
   `);
 });
+
+it("counts the timeouts behind a hung holder with the README's metrics", async (t) => {
+  const server = await startServer();
+  const holder = clientOf(t, server);
+  t.after(() => server.stop());
+  await holder.lock("hung");
+
+  await runScript(`
+    import assert from "node:assert/strict";
+    process.env.RAFTLOCK_ENDPOINTS = "${server.endpoint}";
+    const counted = [];
+    const lockFailures = { inc: (labels) => counted.push(labels) };
+    ${blockWith("onEvent(event)")}
+    for (let call = 0; call < 3; call++) await assert.rejects(observed.lock("hung", { wait: 50 }));
+    assert.deepEqual(counted, Array(3).fill({ failure: "timeout" }));
+  `);
+});
