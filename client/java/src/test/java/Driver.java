@@ -493,6 +493,10 @@ public final class Driver {
         if (event instanceof LockEvent.Acquired it) {
             return "acquired " + describe(it.names(), it.token(), it.waitTime());
         }
+        if (event instanceof LockEvent.Failed it) {
+            var names = String.join(",", it.names());
+            return "failed " + names + " " + it.waitTime().toMillis() + " " + it.failure().label();
+        }
         if (event instanceof LockEvent.Released it) {
             return "released " + describe(it.names(), it.token(), it.holdTime());
         }

@@ -1,6 +1,8 @@
 package raftlock;
 
 import java.lang.System.Logger.Level;
+import java.time.Duration;
+import java.util.List;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.function.Consumer;
 
@@ -40,6 +42,14 @@ final class Events {
             log(Level.DEBUG, event.toString(), null);
         }
         deliver(event);
+    }
+
+    /** Calls the logger, like `logsRoutine`. */
+    void failed(List<String> names, long waited, FailureKind failure) {
+        boolean isLogged = logsRoutine();
+        if (hook != null || isLogged) {
+            routine(new LockEvent.Failed(names, Duration.ofMillis(waited), failure), isLogged);
+        }
     }
 
     void lost(LockEvent.Lost event) {

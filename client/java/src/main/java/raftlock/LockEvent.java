@@ -6,7 +6,7 @@ import java.util.List;
 /**
  * What the {@linkplain RaftLock.Builder#onEvent event hook} receives. Each hold produces one {@link
  * Acquired}, followed by either one {@link Released} or one {@link Lost}. Later releases may add
- * other event types.
+ * other event types, so a switch needs a default branch.
  */
 public interface LockEvent {
     /**
@@ -17,6 +17,19 @@ public interface LockEvent {
      * @param waitTime how long the acquisition took
      */
     record Acquired(List<String> names, long token, Duration waitTime) implements LockEvent {}
+
+    /**
+     * A call failed to acquire its locks, even if it only returned false or an empty optional. Each
+     * such call produces one event, however often it has retried. A skipped job produces none, and
+     * neither does a wait that is ended by an interrupt, by closing the client, or by canceling or
+     * timing out its future.
+     *
+     * @param names the lock names, as requested
+     * @param waitTime how long the call took to fail
+     * @param failure why the call failed
+     */
+    record Failed(List<String> names, Duration waitTime, FailureKind failure)
+            implements LockEvent {}
 
     /**
      * A lock was released or marked done.

@@ -1,6 +1,6 @@
 package raftlock;
 
-/** Why a lock was lost. */
+/** Why a lock was lost. Later releases may add causes, so a switch needs a default branch. */
 public enum LossCause {
     /**
      * The lease was not renewed in time. The message has each server's last error, or says that

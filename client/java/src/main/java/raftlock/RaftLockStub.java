@@ -39,8 +39,8 @@ public final class RaftLockStub implements LockClient {
     }
 
     /**
-     * Acts as if another client held the lock. A request with a maximum wait fails immediately, and
-     * any other waits for {@link #grant}.
+     * Acts as if another client held the lock. A request with a maximum wait fails immediately,
+     * with a {@link LockEvent.Failed} event, and any other waits for {@link #grant}.
      *
      * @param name the lock name
      */

@@ -78,6 +78,7 @@ final class Checks {
                                 ConventionChecks.class,
                                 EventChecks.class,
                                 FailoverChecks.class,
+                                FailureChecks.class,
                                 GuardChecks.class,
                                 Ipv6Checks.class,
                                 JobChecks.class,

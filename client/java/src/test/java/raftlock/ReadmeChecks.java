@@ -3,12 +3,15 @@ package raftlock;
 import static raftlock.Checks.equal;
 import static raftlock.Checks.until;
 
+import java.nio.file.Files;
+import java.nio.file.Path;
 import java.util.ArrayList;
+import java.util.Collections;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CopyOnWriteArrayList;
 
-/** Runs the README's periodic loop as written. */
+/** Runs the README's periodic loop and its metrics as written. */
 final class ReadmeChecks {
     private static final String LOCK = "scheduler";
 
@@ -59,6 +62,59 @@ final class ReadmeChecks {
             equal(3L, runs.stream().map(Run::replica).distinct().count());
             fourth.end.complete(null);
             replicas.forEach(RaftLock::close);
+        }
+    }
+
+    static void theMetricsCountTimeoutsBehindAHungHolder(FakeServer unused) throws Exception {
+        // The block reads the environment, which only a new process can set.
+        var program =
+                """
+                import java.time.Duration;
+                import raftlock.*;
+
+                public class Metrics {
+                    public static void main(String[] arguments) throws Exception {
+                        %s
+                        for (int call = 0; call < 3; call++) {
+                            client.lock("hung").waitAtMost(Duration.ofMillis(50)).tryAcquire();
+                        }
+                        client.close();
+                    }
+                }
+
+                record Counter(String text) {
+                    static Counter builder() { return new Counter(""); }
+                    Counter name(String name) { return new Counter(name); }
+                    Counter labelNames(String label) { return new Counter(text + " " + label); }
+                    Counter labelValues(String value) { return new Counter(text + "=" + value); }
+                    Counter register() { return this; }
+                    void inc() { System.out.println(text); }
+                    void observe(double value) {}
+                }
+
+                interface Histogram {
+                    static Counter builder() { return Counter.builder(); }
+                }
+                """
+                        .formatted(ReadmeBlock.find("Counter.builder()"));
+        var file = Files.createTempDirectory("readme").resolve("Metrics.java");
+        Files.writeString(file, program);
+
+        var java = Path.of(System.getProperty("java.home"), "bin", "java").toString();
+        var classPath = System.getProperty("java.class.path");
+        var command =
+                new ProcessBuilder(
+                        java, "-XX:TieredStopAtLevel=1", "-cp", classPath, file.toString());
+        command.redirectError(ProcessBuilder.Redirect.INHERIT);
+        command.environment().keySet().removeIf(name -> name.startsWith("RAFTLOCK_"));
+
+        try (var server = RaftLockTestServer.start();
+                var holder = RaftLock.create(server.endpoint());
+                var hung = holder.lock("hung").acquire()) {
+            command.environment().put("RAFTLOCK_ENDPOINTS", server.endpoint());
+            var counted = command.start().inputReader().lines().toList();
+            hung.check();
+            equal(Collections.nCopies(3, "raftlock_failures_total failure=timeout"), counted);
         }
     }
 
