@@ -4,6 +4,7 @@
 use std::io::{self, BufRead, BufReader, ErrorKind, PipeWriter};
 use std::path::Path;
 use std::process::{self, Stdio};
+use std::time::Duration;
 use std::{env, fs, thread};
 
 use anyhow::{Result, ensure};
@@ -14,6 +15,9 @@ const STAGED: &str = "DEMO_STAGED";
 
 const CRASH_CODE: i32 = 9;
 const RUNS: usize = 4;
+
+/// Longer than the interval of the example's schedule.
+const SLOW_RUN: Duration = Duration::from_secs(3);
 
 /// Returns only in three copies of this program. The original process exits when the job has
 /// finished [`RUNS`] times.
@@ -84,7 +88,7 @@ pub async fn crash_or_stall() -> Result<()> {
     }
     if is_first("stall")? {
         println!("scheduler {} is slow; the next run waits for it", process::id());
-        tokio::time::sleep(super::PERIOD * 3 / 2).await;
+        tokio::time::sleep(SLOW_RUN).await;
     }
     Ok(())
 }
