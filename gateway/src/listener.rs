@@ -130,7 +130,7 @@ pub fn server_config(files: &TlsFiles) -> io::Result<Arc<ServerConfig>> {
         .identity()?
         .ok_or_else(|| io::Error::other("tls.crt and tls.key: files not found"))?;
     let config =
-        ServerConfig::builder_with_provider(tls::provider()?).with_protocol_versions(&[&TLS13]);
+        ServerConfig::builder_with_provider(tls::provider()).with_protocol_versions(&[&TLS13]);
     let config =
         config.map_err(io::Error::other)?.with_no_client_auth().with_single_cert(chain, key);
     config.map(Arc::new).map_err(tls::wrong_key)
@@ -140,7 +140,7 @@ pub fn server_config(files: &TlsFiles) -> io::Result<Arc<ServerConfig>> {
 /// certificate.
 pub fn ca_only_config(files: &TlsFiles) -> io::Result<Arc<ClientConfig>> {
     let config =
-        ClientConfig::builder_with_provider(tls::provider()?).with_protocol_versions(&[&TLS13]);
+        ClientConfig::builder_with_provider(tls::provider()).with_protocol_versions(&[&TLS13]);
     let mut config = config
         .map_err(io::Error::other)?
         .with_webpki_verifier(files.server_verifier()?)

@@ -9,6 +9,8 @@ mod greeting;
 pub(crate) mod lookups;
 pub(crate) mod retry;
 pub mod single_server;
+#[cfg(feature = "_tls")]
 pub mod tls;
+pub(crate) mod tls_settings;
 pub(crate) mod transport;
 pub(crate) mod wire;

@@ -12,7 +12,7 @@
 
 mod pem;
 mod revocation;
-pub(crate) mod settings;
+mod settings;
 
 use std::fmt::{self, Display};
 use std::io;
@@ -133,7 +133,7 @@ impl TlsFiles {
 
     /// Returns a verifier for server certificates.
     pub fn server_verifier(&self) -> io::Result<Arc<WebPkiServerVerifier>> {
-        let verifier = WebPkiServerVerifier::builder_with_provider(self.roots()?, provider()?);
+        let verifier = WebPkiServerVerifier::builder_with_provider(self.roots()?, provider());
         // A CRL covers only one CA, so accept certificates from CAs that have no CRL.
         let verifier =
             verifier.with_crls(self.revocation_lists()?).allow_unknown_revocation_status();
@@ -143,7 +143,7 @@ impl TlsFiles {
     /// Returns a verifier for client certificates. Unless `needed` is set, it also accepts clients
     /// without a certificate.
     pub fn client_verifier(&self, needed: bool) -> io::Result<Arc<dyn ClientCertVerifier>> {
-        let verifier = WebPkiClientVerifier::builder_with_provider(self.roots()?, provider()?);
+        let verifier = WebPkiClientVerifier::builder_with_provider(self.roots()?, provider());
         let verifier = if needed { verifier } else { verifier.allow_unauthenticated() };
         let verifier =
             verifier.with_crls(self.revocation_lists()?).allow_unknown_revocation_status();
@@ -174,7 +174,7 @@ impl TlsFiles {
 
     /// Builds the configuration for connections to servers.
     pub fn client_config(&self) -> io::Result<Arc<TlsConfig>> {
-        let config = TlsConfig::builder_with_provider(provider()?);
+        let config = TlsConfig::builder_with_provider(provider());
         let config = config.with_protocol_versions(&[&TLS13]).map_err(io::Error::other)?;
         let config = config.with_webpki_verifier(self.server_verifier()?);
 
@@ -216,22 +216,20 @@ pub fn is_signed_by(certificate: &str, ca: &str) -> io::Result<bool> {
 
 /// The crypto provider that the crate's features select. Every configuration sets it explicitly,
 /// because rustls panics if it has to choose between two.
-pub fn provider() -> io::Result<Arc<CryptoProvider>> {
+pub fn provider() -> Arc<CryptoProvider> {
     if cfg!(all(feature = "aws-lc-rs", feature = "ring"))
         && let Some(installed) = CryptoProvider::get_default()
     {
-        return Ok(installed.clone());
+        return installed.clone();
     }
 
     #[cfg(feature = "aws-lc-rs")]
-    return Ok(Arc::new(tokio_rustls::rustls::crypto::aws_lc_rs::default_provider()));
+    return Arc::new(tokio_rustls::rustls::crypto::aws_lc_rs::default_provider());
     #[cfg(all(feature = "ring", not(feature = "aws-lc-rs")))]
     #[allow(deprecated, reason = "the application has chosen ring")]
-    return Ok(Arc::new(tokio_rustls::rustls::crypto::ring::default_provider()));
+    return Arc::new(tokio_rustls::rustls::crypto::ring::default_provider());
     #[cfg(not(any(feature = "aws-lc-rs", feature = "ring")))]
-    Err(io::Error::other(
-        "this build has no TLS; enable the `aws-lc-rs` or `ring` feature of the raftlock crate",
-    ))
+    compile_error!("enable the `aws-lc-rs` or `ring` feature instead of `_tls`");
 }
 
 fn wrong(file: &str, why: impl Display) -> io::Error {

@@ -35,7 +35,6 @@ use crate::info::{
 };
 use crate::net::greeting::{self, GreetedReads};
 use crate::net::single_server::SingleServerCheck;
-use crate::net::tls;
 use crate::net::wire::{self, ServerEvent};
 use crate::system::auth_token::AuthToken;
 use crate::system::environment::{ClientEnvironment, ConnectTarget, Connection, Dial};
@@ -227,7 +226,9 @@ async fn greet(
     let first_bytes = match (received.await, &channel) {
         // In TLS 1.3, the server checks the client's certificate after the client's handshake
         // completes, so a rejection appears here.
-        (Ok(first_bytes), _) => first_bytes.map_err(tls::in_words)?,
+        #[cfg(feature = "_tls")]
+        (Ok(Err(error)), _) => return Err(crate::net::tls::in_words(error)),
+        (Ok(first_bytes), _) => first_bytes?,
         // The connection was dropped before anything was read.
         (Err(_), Ok(_)) => Vec::new(),
         (Err(_), Err(error)) => return Err(failed(error)),

@@ -20,7 +20,7 @@ pub fn ca_expiry(
 ) -> Option<u64> {
     let (own, intermediates) = chain.split_first()?;
     let own = EndEntityCert::try_from(own).ok()?;
-    let algorithms = tls::provider().ok()?.signature_verification_algorithms.all;
+    let algorithms = tls::provider().signature_verification_algorithms.all;
 
     let has_signed = |ca: &CertificateDer<'_>| {
         webpki::anchor_from_trusted_cert(ca).is_ok_and(|anchor| {

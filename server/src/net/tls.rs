@@ -362,7 +362,7 @@ impl NodeTlsConfigs {
         as_client.map_err(|error| tls::wrong_certificate(&error))?;
 
         let accept = |callers: Arc<dyn ClientCertVerifier>, protocols: &[&[u8]]| {
-            let accept = ServerConfig::builder_with_provider(tls::provider()?);
+            let accept = ServerConfig::builder_with_provider(tls::provider());
             let accept = accept.with_protocol_versions(&[&TLS13]).map_err(io::Error::other)?;
             let accept = accept.with_client_cert_verifier(Arc::new(NameRecorder {
                 verifier: callers,

@@ -127,7 +127,7 @@ fn status(address: &str, tls: &Path) -> Done {
 async fn try_certificate(address: &str, ca: &str, (certificate, key): &(String, String)) -> String {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(ca.as_bytes()).expect("a CA")).expect("a CA");
-    let config = ClientConfig::builder_with_provider(raftlock::tls::provider().expect("AWS-LC"));
+    let config = ClientConfig::builder_with_provider(raftlock::tls::provider());
     let config =
         config.with_protocol_versions(&[&TLS13]).expect("TLS 1.3").with_root_certificates(roots);
     let chain =
@@ -152,7 +152,7 @@ async fn try_certificate(address: &str, ca: &str, (certificate, key): &(String, 
 /// Starts a server that presents this certificate and closes each connection after the handshake.
 /// Returns its address.
 async fn wrong_server((certificate, key): &(String, String)) -> String {
-    let config = ServerConfig::builder_with_provider(raftlock::tls::provider().expect("AWS-LC"));
+    let config = ServerConfig::builder_with_provider(raftlock::tls::provider());
     let config = config.with_protocol_versions(&[&TLS13]).expect("TLS 1.3").with_no_client_auth();
     let chain =
         vec![CertificateDer::from_pem_slice(certificate.as_bytes()).expect("a certificate")];

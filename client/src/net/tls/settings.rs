@@ -1,45 +1,13 @@
-//! Where a client gets its certificates: from a directory, from memory, or from the system.
+//! Loads a client's certificates: from a directory, from memory, or from the system.
 
-use std::fmt;
 use std::io;
-use std::path::PathBuf;
 
 use super::{TlsDirectory, TlsFiles, over, over_with};
-use crate::error::Error;
+use crate::net::tls_settings::TlsSettings;
 use crate::system::environment::Dial;
 
-/// The TLS settings of a client builder. The application sets all fields explicitly, except for
-/// `from_environment`.
-#[derive(Clone, Default)]
-pub(crate) struct TlsSettings {
-    /// The directory in `RAFTLOCK_TLS`, which is used only if nothing else is set.
-    pub from_environment: Option<PathBuf>,
-    pub directory: Option<PathBuf>,
-    pub ca: Option<Vec<u8>>,
-    /// The certificate chain and its key.
-    pub identity: Option<(Vec<u8>, Vec<u8>)>,
-    pub system_roots: bool,
-}
-
 impl TlsSettings {
-    pub(crate) fn is_enabled(&self) -> bool {
-        self.from_environment.is_some() || self.directory.is_some() || self.is_without_directory()
-    }
-
-    fn is_without_directory(&self) -> bool {
-        self.ca.is_some() || self.identity.is_some() || self.system_roots
-    }
-
-    /// Loads the certificates, and adds TLS to `dial` if it is enabled.
-    pub(crate) fn secure(self, dial: Dial) -> Result<Dial, Error> {
-        self.try_secure(dial).map_err(|error| Error::InvalidArgument(format!("tls: {error}")))
-    }
-
-    fn try_secure(self, dial: Dial) -> io::Result<Dial> {
-        if self.is_enabled() {
-            // Otherwise the error would blame a certificate file.
-            super::provider()?;
-        }
+    pub(in crate::net) fn try_secure(self, dial: Dial) -> io::Result<Dial> {
         if !self.is_without_directory() {
             let Some(directory) = self.directory.or(self.from_environment) else { return Ok(dial) };
             return Ok(over(dial, TlsDirectory::open(&directory, TlsFiles::client_config)?));
@@ -80,16 +48,6 @@ fn system_roots() -> io::Result<Vec<super::CertificateDer<'static>>> {
         )));
     }
     Ok(found.certs)
-}
-
-/// Leaves out the private key.
-impl fmt::Debug for TlsSettings {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TlsSettings")
-            .field("directory", &self.directory.as_ref().or(self.from_environment.as_ref()))
-            .field("system_roots", &self.system_roots)
-            .finish_non_exhaustive()
-    }
 }
 
 #[cfg(test)]
