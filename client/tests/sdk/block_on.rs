@@ -122,3 +122,47 @@ async fn a_loop_that_retries_on_a_closed_client_yields_to_its_runtime() {
     let mut watch = client.watch("k");
     assert!(yields(async || assert!(watch.next().await.is_err())).await);
 }
+
+/// Uses the SDK's own `block_on`, and checks that a wait can time out.
+fn take_a_thousand_locks() {
+    let (_net, table, client) = connect();
+    for _ in 0..1_000 {
+        let guard = raftlock::block_on(client.lock("k")).unwrap();
+        raftlock::block_on(guard.release()).unwrap();
+    }
+    assert!(table.is_free("k"));
+
+    let _holder = raftlock::block_on(client.lock("k")).unwrap();
+    let waited = raftlock::block_on(client.lock("k").wait(s(0.1)));
+    // The fake server never ends a wait, so the client does.
+    std::assert_matches!(waited, Err(Error::WaitTimeout(_) | Error::Unavailable(_)));
+}
+
+#[test]
+fn the_sdks_block_on_works_on_any_thread() {
+    must_finish(|_| take_a_thousand_locks());
+    in_a_task(take_a_thousand_locks);
+    must_finish(|runtime| runtime.block_on(runtime.spawn_blocking(take_a_thousand_locks)).unwrap());
+    must_finish(|_| {
+        let runtime = Builder::new_current_thread().build().unwrap();
+        runtime.block_on(async { take_a_thousand_locks() });
+    });
+}
+
+/// The inner call parks the thread, and so consumes the wakeup that the outer call needs.
+#[test]
+fn the_sdks_block_on_can_be_nested() {
+    must_finish(|_| {
+        let (_net, _table, client) = connect();
+        let mut polls = 0;
+        raftlock::block_on(std::future::poll_fn(|cx| {
+            polls += 1;
+            if polls == 2 {
+                return std::task::Poll::Ready(());
+            }
+            cx.waker().wake_by_ref();
+            drop(raftlock::block_on(client.lock("k")).unwrap());
+            std::task::Poll::Pending
+        }));
+    });
+}
