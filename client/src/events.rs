@@ -10,7 +10,10 @@ use crate::error::LostReason;
 use crate::info::FencingToken;
 
 /// An event for the hook set with [`ClientBuilder::on_event`](crate::ClientBuilder::on_event). Each
-/// grant produces one `Acquired`, followed by exactly one of `Released` or `Lost`.
+/// grant produces one `Acquired`, followed by exactly one of `Released` or `Lost`. Each acquire that
+/// fails produces one `Failed`.
+///
+/// Later releases may add events, [failure kinds](FailureKind) and [loss causes](LostReason).
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -61,6 +64,17 @@ pub enum LockEvent {
         /// last error.
         detail: String,
     },
+    /// An acquire failed, or a try-lock was denied. A skipped job, a wait that the caller cancels,
+    /// and an attempt that `lead` retries are not failures.
+    #[non_exhaustive]
+    Failed {
+        /// The lock names, in the order requested.
+        names: Vec<String>,
+        /// The time from the request to the failure.
+        waited: Duration,
+        /// The kind of error. Use its [`code`](FailureKind::code) as a metric label.
+        failure: FailureKind,
+    },
     /// `once` or `every` did not run its work, because the job was done or not due.
     #[non_exhaustive]
     Skipped {
@@ -81,14 +95,58 @@ pub enum LockEvent {
 }
 
 impl LockEvent {
-    /// Returns `acquired`, `released`, `lost`, `skipped` or `failover`, for use as a metric label.
+    /// Returns `acquired`, `released`, `lost`, `failed`, `skipped` or `failover`, for use as a
+    /// metric label.
     pub fn kind(&self) -> &'static str {
         match self {
             LockEvent::Acquired { .. } => "acquired",
             LockEvent::Released { .. } => "released",
             LockEvent::Lost { .. } => "lost",
+            LockEvent::Failed { .. } => "failed",
             LockEvent::Skipped { .. } => "skipped",
             LockEvent::Failover { .. } => "failover",
+        }
+    }
+}
+
+/// Why an acquire failed, in a [`LockEvent::Failed`].
+///
+/// ```
+/// assert_eq!(raftlock::FailureKind::PermissionDenied.code(), "permission_denied");
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum FailureKind {
+    /// A try-lock, or a wait of zero, found the lock unavailable.
+    Busy,
+    /// The lock was still unavailable when the wait timed out.
+    Timeout,
+    /// The lock is marked done.
+    Done,
+    /// No server responded in time.
+    Unavailable,
+    /// Authentication failed, or the principal lacks a permission.
+    PermissionDenied,
+    /// A quota, the lock table, the lock's queue or the leader's disk is full.
+    LimitReached,
+    /// An argument is invalid.
+    InvalidArgument,
+    /// Any other error.
+    Other,
+}
+
+impl FailureKind {
+    /// Returns the name that all RaftLock clients use for this kind, for logs and metric labels.
+    pub fn code(self) -> &'static str {
+        match self {
+            FailureKind::Busy => "busy",
+            FailureKind::Timeout => "timeout",
+            FailureKind::Done => "done",
+            FailureKind::Unavailable => "unavailable",
+            FailureKind::PermissionDenied => "permission_denied",
+            FailureKind::LimitReached => "limit_reached",
+            FailureKind::InvalidArgument => "invalid_argument",
+            FailureKind::Other => "other",
         }
     }
 }

@@ -246,6 +246,9 @@ impl StubState {
             }
             KeeperCommand::Read(call) => self.read(call),
             KeeperCommand::Skipped { name, last_run } => self.reporter.skipped(&name, last_run),
+            KeeperCommand::Failed { lock, waited, failure } => {
+                self.reporter.failed(&lock.names, waited, failure)
+            }
             KeeperCommand::Connect { reply, .. } | KeeperCommand::Pause { reply, .. } => {
                 drop(reply.send(Ok(())))
             }

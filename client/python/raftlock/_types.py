@@ -128,15 +128,20 @@ def may_run_again(cause: RaftLockError) -> MayRunAgain:
 
 
 class LockEvent(NamedTuple):
-    """An event for a client's `on_event` hook. Each hold produces one `acquired`, then either `released` or `lost`. Durations are in seconds."""
+    """
+    An event for a client's `on_event` hook. Durations are in seconds.
 
-    #: `acquired`, `released` (also for a done mark), `lost`, `skipped` (by `once` or `every`) or `failover`.
+    Each hold produces one `acquired`, then either `released` or `lost`. Each acquire that fails produces one `failed`.
+    Later releases may add events, failure kinds and loss causes, so give a `match` a default branch.
+    """
+
+    #: `acquired`, `released` (also for a done mark), `lost`, `failed`, `skipped` (by `once` or `every`) or `failover`.
     kind: str
     #: The lock names. Empty for `failover`.
     names: tuple[str, ...] = ()
     #: For `acquired`, `released` and `lost`: the fencing token.
     token: int = 0
-    #: For `acquired`: the time from the request to the grant.
+    #: For `acquired` and `failed`: the time since the request.
     waited: float = 0.0
     #: For `released` and `lost`: the time since the grant.
     held: float = 0.0
@@ -148,6 +153,9 @@ class LockEvent(NamedTuple):
     endpoint: str = ""
     #: For a run that `every` skipped: how long before it the last run started, if known.
     last_run: float | None = None
+    #: For `failed`: `busy` (a try-lock was denied), `timeout`, `done`, `unavailable`, `permission_denied`, `limit_reached`,
+    #: `invalid_argument` or `other`.
+    failure: str = ""
 
 
 class Revocation(NamedTuple):

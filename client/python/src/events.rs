@@ -87,6 +87,11 @@ fn fields(py: Python<'_>, event: LockEvent) -> PyResult<Bound<'_, PyDict>> {
             fields.set_item("cause", reason.code())?;
             fields.set_item("detail", detail)?;
         }
+        LockEvent::Failed { names, waited, failure, .. } => {
+            fields.set_item("names", pyo3::types::PyTuple::new(py, names)?)?;
+            fields.set_item("waited", waited.as_secs_f64())?;
+            fields.set_item("failure", failure.code())?;
+        }
         LockEvent::Skipped { name, last_run, .. } => {
             fields.set_item("names", (name,))?;
             fields.set_item("last_run", last_run.map(|ago| ago.as_secs_f64()))?;

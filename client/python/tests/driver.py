@@ -91,6 +91,7 @@ def print_event(mode: str, event: raftlock.LockEvent) -> None:
         "acquired": [*hold, millis(event.waited)],
         "released": [*hold, millis(event.held)],
         "lost": [*hold, millis(event.held), event.cause, event.detail],
+        "failed": [joined(event.names), millis(event.waited), event.failure],
         "skipped": [*event.names],
         "failover": [event.endpoint, event.detail],
     }

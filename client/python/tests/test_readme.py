@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 import raftlock
-from raftlock_harness import ROOT
+from prometheus_client import REGISTRY
+from raftlock_harness import ROOT, until
 
 README = Path(__file__).parent.parent / "README.md"
 BLOCKS: list[str] = re.findall(r"```python\n(.*?)```", README.read_text(), re.DOTALL)
@@ -18,6 +19,10 @@ BLOCKS: list[str] = re.findall(r"```python\n(.*?)```", README.read_text(), re.DO
 
 async def save_async(document: int, token: int) -> None:
     assert document == 43 and token
+
+
+def count_failures(kind: str) -> float | None:
+    return REGISTRY.get_sample_value("lock_failures_total", {"failure": kind})
 
 
 def test_the_code_of_the_readme(client: raftlock.Client) -> None:
@@ -33,6 +38,13 @@ def test_the_code_of_the_readme(client: raftlock.Client) -> None:
     exec(compile(code, "README.md", "exec"), names)  # noqa: S102
     assert done == ["report", "sync", "job"] and names["ran_here"]
     names["test_a_lost_lock_is_reported"]()
+
+    # The metrics can be registered only once, so this test also shows that they reveal a hung holder.
+    with client.lock("hung"), raftlock.Client(client._settings["endpoints"], on_event=names["record"]) as observed:
+        assert not observed.lock("hung").acquire(blocking=False)
+        assert not observed.lock("hung", wait=1).acquire()
+        until("the timeout is counted", lambda: count_failures("timeout") == 1)
+        assert count_failures("busy") == 1
 
 
 def test_each_handler_and_job_in_the_readmes_has_a_fault_test() -> None:

@@ -27,7 +27,7 @@ const EVENTS_MAX: usize = 65_536;
 pub enum EventFilter {
     /// Every event.
     All,
-    /// All events except `Acquired` and `Released`, which avoids any overhead on acquires
+    /// All events except `Acquired`, `Released` and `Failed`, which avoids any overhead on acquires
     /// and releases.
     Rare,
 }
@@ -36,7 +36,7 @@ pub enum EventFilter {
 #[derive(Clone, Debug)]
 pub struct EventSender {
     events: mpsc::Sender<LockEvent>,
-    pub(super) filter: EventFilter,
+    pub(crate) filter: EventFilter,
     dropped: Arc<AtomicU64>,
     /// Canceled when closing the client no longer has to wait for the receiver.
     pub(super) delivered: CancellationToken,

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use super::LockEvent;
 use super::queue::{EventFilter, EventSender};
+use super::{FailureKind, LockEvent};
 use crate::error::{HumanDuration, LostReason};
 use crate::session::hold::{HoldEffects, HoldEvent};
 use crate::session::lease::{BootTime, GuardCell};
@@ -101,6 +101,10 @@ impl Reporter {
     pub(crate) fn skipped(&self, name: &str, last_run: Option<Duration>) {
         self.send(|| LockEvent::Skipped { name: name.to_owned(), last_run });
         log!(self.log, DEBUG, [name], name, "work skipped, because the lock is marked done");
+    }
+
+    pub(crate) fn failed(&self, names: &[String], waited: Duration, failure: FailureKind) {
+        self.send_frequent(|| LockEvent::Failed { names: names.to_vec(), waited, failure });
     }
 
     pub(crate) fn failover(&self, endpoint: &str, reason: &str) {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::LockBuilder;
+use super::failure::Attempt;
 use super::stop::unless_stopped;
 use crate::error::Error;
 use crate::guard::LockGuard;
@@ -22,6 +23,21 @@ impl LockBuilder {
     #[doc(hidden)]
     pub async fn campaign(mut self, report: impl Fn(&Error) + Send) -> Result<LockGuard, Error> {
         Arc::make_mut(&mut self.wanted.lock).is_election = true;
+        let attempt = Attempt::begin(&self.handle, self.wanted.wait);
+
+        let outcome = self.acquire_with_retries(report).await;
+        match &outcome {
+            // After a loss, `lead` joins the election again.
+            Ok(_) | Err(Error::Lost(_)) => {}
+            Err(error) => attempt.report(&self.handle, &self.wanted.lock, error),
+        }
+        outcome
+    }
+
+    async fn acquire_with_retries(
+        &self,
+        report: impl Fn(&Error) + Send,
+    ) -> Result<LockGuard, Error> {
         let started = Instant::now();
         let wait_left = || self.wanted.wait.map(|wait| wait.saturating_sub(started.elapsed()));
 

@@ -11,6 +11,7 @@ mod dns;
 mod events;
 mod every;
 mod failover;
+mod failures;
 mod guard;
 mod idle_sessions;
 mod leader_move;

@@ -24,7 +24,10 @@ async fn the_stub_grants_denies_and_loses_locks_and_calls_the_event_hook() {
     assert!(stub.acquire("k", None).await.unwrap().token() > first.token());
     assert!(!stub.is_held("k"));
     stub.client().close().await;
-    assert_eq!(Vec::from_iter(events.try_iter()), ["acquired", "lost", "acquired", "released"]);
+    assert_eq!(
+        Vec::from_iter(events.try_iter()),
+        ["acquired", "lost", "failed", "acquired", "released"]
+    );
 }
 
 #[tokio::test]

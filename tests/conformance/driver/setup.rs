@@ -83,6 +83,9 @@ fn hook(mode: &str, event: &LockEvent) {
         LockEvent::Lost { names, token, held, reason, detail, .. } => {
             format!("{} {token} {} {} {detail}", names.join(","), held.as_millis(), reason.code())
         }
+        LockEvent::Failed { names, waited, failure, .. } => {
+            format!("{} {} {}", names.join(","), waited.as_millis(), failure.code())
+        }
         LockEvent::Skipped { name, .. } => name.clone(),
         LockEvent::Failover { endpoint, reason, .. } => format!("{endpoint} {reason}"),
         _ => String::new(),
