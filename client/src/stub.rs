@@ -10,6 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -27,11 +29,11 @@ use crate::session::LeaseUse;
 use crate::session::hold::{CLOSING, HoldEvent};
 use crate::session::lease::{BootTime, GuardCell, LeaseCell};
 use crate::session::tickets::CallId;
-use crate::system::environment::LeaseClock;
+use crate::system::environment::{ClientEnvironment, Executor, LeaseClock};
 
-/// How often leases are renewed and checked while a lock is held. The interval is short enough that
-/// tests notice no delay.
-const TICK: Duration = Duration::from_millis(10);
+/// How often the locks are checked while `close` is waiting for them. The interval is short enough
+/// that tests notice no delay.
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A lock client for unit tests that needs no server. It grants every request, with increasing
 /// fencing tokens, until you tell it to [`deny`](Stub::deny) or [`lose`](Stub::lose) a lock.
@@ -52,8 +54,10 @@ const TICK: Duration = Duration::from_millis(10);
 /// Guards, `with_lock`, `once`, `every`, `lead`, maximum hold times and the event hook work as
 /// usual, and `get` and `holds` report the stub's own grants. The stub provides no mutual exclusion
 /// and keeps no done marks, and `list`, `revoke` and watches fail. Use a real server to test those.
-/// The stub runs on its own thread and on the real clock, so under paused tokio time, a `timeout`
-/// around its calls elapses immediately.
+///
+/// Under paused tokio time, create the stub with [`on_current_runtime`](Stub::on_current_runtime).
+/// The other constructors use their own thread and the real clock, so a paused `timeout` around a
+/// call would elapse immediately.
 #[derive(Clone)]
 pub struct Stub {
     client: Client,
@@ -69,11 +73,17 @@ struct StubState {
     reporter: Reporter,
     denied: BTreeSet<String>,
     holds: BTreeMap<CallId, StubHold>,
+    /// When `check_holds` last ran. Earlier deadlines need no timer.
+    checked_at: BootTime,
 }
 
 struct StubHold {
     cell: Arc<GuardCell>,
     ttl: Duration,
+    /// When the lease ends, or `None` while it is being renewed.
+    expires_at: Option<BootTime>,
+    /// When the lock ends, if it was left to expire.
+    revoked_until: Option<BootTime>,
     kind: LeaseUse,
     metadata: BTreeMap<String, String>,
 }
@@ -100,6 +110,7 @@ impl Stub {
             reporter: Reporter::default(),
             denied: BTreeSet::new(),
             holds: BTreeMap::new(),
+            checked_at: BootTime::ZERO,
         }));
 
         let client = Client::start_with(config, |_, reporter, commands| {
@@ -107,6 +118,47 @@ impl Stub {
             Ok(run(state.clone(), commands))
         })?;
         Ok(Stub { client, state })
+    }
+
+    /// Like [`with`](Stub::with), but the stub and its event hook run as tasks of the current tokio
+    /// runtime, and leases follow that runtime's clock. Use this in tests with paused time.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+    /// # async fn main() -> Result<(), raftlock::Error> {
+    /// let stub = raftlock_testing::Stub::on_current_runtime(raftlock::Client::builder())?;
+    /// let guard = stub.client().lock("import").max_hold(Duration::from_hours(1)).await?;
+    /// assert_eq!(guard.lost().await, raftlock::LostReason::MaxHold); // takes no real time
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// A lock that renews automatically survives [`tokio::time::advance`]. Do not block the runtime
+    /// on a call, for example with [`block_on`](crate::block_on).
+    /// [`Schedule::started_at`](crate::Schedule::started_at) still refers to the real clock, which
+    /// makes no difference here, because the stub skips no job.
+    ///
+    /// # Errors
+    /// The same as [`ClientBuilder::lazy`].
+    ///
+    /// # Panics
+    /// Outside a tokio runtime.
+    pub fn on_current_runtime(builder: ClientBuilder) -> Result<Stub, Error> {
+        let runtime = Handle::current();
+        let spawner = runtime.clone();
+        let executor = Executor::Given(Arc::new(move |task| drop(spawner.spawn(task))));
+
+        let started = Instant::now();
+        let clock = Arc::new(move || {
+            // Other threads would read the real clock.
+            let _context = runtime.enter();
+            started.elapsed()
+        });
+        Stub::with(builder.environment(ClientEnvironment {
+            executor,
+            clock,
+            ..ClientEnvironment::production()
+        }))
     }
 
     /// Returns a client whose requests this stub handles.
@@ -133,7 +185,7 @@ impl Stub {
         for hold in state.holders(name) {
             _ = state.reporter.apply(state.now(), &hold.cell, lost, why);
         }
-        state.renew();
+        state.check_holds();
     }
 
     /// Returns whether a guard holds this lock.
@@ -173,7 +225,10 @@ async fn run(state: Arc<Mutex<StubState>>, mut commands: mpsc::UnboundedReceiver
     let mut is_closing = false;
     let mut closers = Vec::new();
     while !is_closing || !locked(&state).holds.is_empty() {
-        let is_holding = !locked(&state).holds.is_empty();
+        let pause = match closers.is_empty() {
+            true => locked(&state).until_next_deadline(),
+            false => Some(CLOSE_POLL_INTERVAL),
+        };
         tokio::select! {
             command = commands.recv() => match command {
                 Some(KeeperCommand::Close { caller, done }) => {
@@ -185,10 +240,10 @@ async fn run(state: Arc<Mutex<StubState>>, mut commands: mpsc::UnboundedReceiver
                 Some(command) => locked(&state).execute(command),
                 None => break,
             },
-            () = tokio::time::sleep(TICK), if is_holding => {}
+            Some(()) = OptionFuture::from(pause.map(tokio::time::sleep)) => {}
         }
 
-        locked(&state).renew();
+        locked(&state).check_holds();
         let has_only_exempt_guards = locked(&state).has_only_exempt_guards();
         closers.retain(|(_, since)| since.elapsed() < CLOSE_LIMIT && !has_only_exempt_guards);
     }
@@ -219,7 +274,7 @@ impl StubState {
             KeeperCommand::End { request, reply, .. } => {
                 // Report losses first, so that a lock that its guard saw expire is not reported
                 // as released.
-                self.renew();
+                self.check_holds();
                 let hold = self.holds.remove(&request).ok_or(LostReason::Expired.into());
                 let released = hold.map(|hold| self.settle(&hold.cell));
                 if let Some(reply) = reply {
@@ -233,7 +288,7 @@ impl StubState {
                     HoldUpdate::Extend(ttl) => {
                         hold.ttl =
                             if hold.kind == LeaseUse::Manual { ttl } else { ttl.max(hold.ttl) };
-                        hold.cell.lease.set(now.plus(hold.ttl));
+                        hold.restart_lease(now);
                     }
                 });
                 drop(reply.send(updated));
@@ -241,7 +296,8 @@ impl StubState {
             KeeperCommand::Expire { guard, why } => {
                 let now = self.now();
                 if let Ok(hold) = self.hold(guard) {
-                    hold.cell.revoke(now.plus(hold.ttl), why);
+                    let ends = *hold.revoked_until.get_or_insert(now.plus(hold.ttl));
+                    hold.cell.revoke(ends, why);
                 }
             }
             KeeperCommand::Read(call) => self.read(call),
@@ -285,7 +341,16 @@ impl StubState {
         let cell = Arc::new(GuardCell::new(lock, token.into(), lease, now, None, Duration::ZERO));
 
         self.reporter.acquired(&cell, Duration::ZERO);
-        self.holds.insert(request, StubHold { cell: cell.clone(), ttl: terms.ttl, kind, metadata });
+        let mut hold = StubHold {
+            cell: cell.clone(),
+            ttl: terms.ttl,
+            expires_at: None,
+            revoked_until: None,
+            kind,
+            metadata,
+        };
+        hold.restart_lease(now);
+        self.holds.insert(request, hold);
         Ok(Acquired { cell, attempts: 1, endpoint: "stub".into() })
     }
 
@@ -307,11 +372,23 @@ impl StubState {
         LockInfo { name, holder_count: holders.len() as u32, holders, ..LockInfo::default() }
     }
 
-    fn renew(&mut self) {
+    /// The time until a lock next expires, or reaches its maximum hold time.
+    fn until_next_deadline(&self) -> Option<Duration> {
+        let deadlines = self.holds.values().flat_map(StubHold::deadlines);
+        let next = deadlines.filter(|&deadline| deadline > self.checked_at).min()?;
+        Some(self.now().until(next))
+    }
+
+    /// Starts or stops the renewals of each lock, and reports the locks that have ended.
+    fn check_holds(&mut self) {
         let now = self.now();
-        for hold in self.holds.values().filter(|hold| hold.should_keep_renewing()) {
-            hold.cell.lease.set(now.plus(hold.ttl));
+        self.checked_at = now;
+        for hold in self.holds.values_mut() {
+            if hold.should_keep_renewing() != hold.expires_at.is_none() {
+                hold.restart_lease(now);
+            }
         }
+
         self.end_holds(|cell| {
             !matches!(
                 cell.remaining(),
@@ -347,6 +424,23 @@ impl StubState {
 }
 
 impl StubHold {
+    /// Gives the lease its full TTL, which it keeps for as long as it is being renewed.
+    fn restart_lease(&mut self, now: BootTime) {
+        if self.should_keep_renewing() {
+            self.expires_at = None;
+            self.cell.lease.suspend_expiry(self.ttl);
+        } else {
+            let deadline = now.plus(self.ttl);
+            self.expires_at = Some(deadline);
+            self.cell.lease.set(deadline);
+        }
+    }
+
+    fn deadlines(&self) -> impl Iterator<Item = BootTime> {
+        let hold_limit = self.cell.lock.max_hold.map(|limit| self.cell.granted.plus(limit));
+        [self.expires_at, self.revoked_until, hold_limit].into_iter().flatten()
+    }
+
     fn should_keep_renewing(&self) -> bool {
         let state = self.cell.hold();
         let is_left_to_expire = state.is(CLOSING) && state.is_bare_guard();

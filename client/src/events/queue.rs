@@ -4,6 +4,7 @@
 //!
 //! The Python package reads these queues directly. Not part of the stable API.
 
+use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use super::LockEvent;
+use crate::system::environment::Executor;
 use crate::system::log::{Log, log};
 
 /// The queue's capacity. It absorbs a burst of tens of thousands of locks, but limits a blocked
@@ -108,20 +110,38 @@ impl Drop for EventReceiver {
 pub(crate) struct EventHook(pub Arc<dyn Fn(&LockEvent) + Send + Sync>);
 
 impl EventHook {
-    /// Starts the thread that calls the hook. It exits after the client's last event.
-    pub(crate) fn start(self) -> io::Result<(EventSender, HookThread)> {
+    /// Starts the thread that calls the hook. It exits after the client's last event. A client that
+    /// has no thread of its own gets a task instead, because paused time does not wait for threads.
+    pub(crate) fn start(self, executor: &Executor) -> io::Result<(EventSender, HookThread)> {
         let (sender, mut receiver) = event_queue(EventFilter::All);
-        let thread =
-            std::thread::Builder::new().name("raftlock-events".into()).spawn(move || {
-                while let Some(event) = receiver.events.blocking_recv() {
-                    if catch_unwind(AssertUnwindSafe(|| (self.0)(&event))).is_err() {
-                        warn!(event = event.kind(), "the event hook panicked");
+        let id = match executor {
+            Executor::Given(spawn) => {
+                spawn(Box::pin(async move {
+                    while let Some(event) = poll_fn(|cx| receiver.poll(cx)).await {
+                        self.call(&event);
                     }
-                }
-            })?;
+                }));
+                None
+            }
+            Executor::OwnThread => {
+                let builder = std::thread::Builder::new().name("raftlock-events".into());
+                let thread = builder.spawn(move || {
+                    while let Some(event) = receiver.events.blocking_recv() {
+                        self.call(&event);
+                    }
+                })?;
+                Some(thread.thread().id())
+            }
+        };
 
-        let thread = HookThread { id: thread.thread().id(), delivered: sender.delivered.clone() };
+        let thread = HookThread { id, delivered: sender.delivered.clone() };
         Ok((sender, thread))
+    }
+
+    fn call(&self, event: &LockEvent) {
+        if catch_unwind(AssertUnwindSafe(|| (self.0)(event))).is_err() {
+            warn!(event = event.kind(), "the event hook panicked");
+        }
     }
 }
 
@@ -132,7 +152,8 @@ impl fmt::Debug for EventHook {
 }
 
 pub(crate) struct HookThread {
-    id: ThreadId,
+    /// `None` if the hook runs as a task.
+    id: Option<ThreadId>,
     delivered: CancellationToken,
 }
 
@@ -141,7 +162,7 @@ impl HookThread {
     /// `Client::close` normally waits for the hook to finish, so a hook that closes the client
     /// would be waiting for itself.
     pub(crate) fn detach_if_current(&self) {
-        if std::thread::current().id() == self.id {
+        if Some(std::thread::current().id()) == self.id {
             self.delivered.cancel();
         }
     }

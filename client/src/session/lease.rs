@@ -286,6 +286,8 @@ impl Deadline {
 /// The deadline of a session's lease. Guards read it on any thread, without the keeper.
 pub(crate) struct LeaseCell {
     deadline: Deadline,
+    /// The remaining time to report while there is no deadline, in nanoseconds. Only for the stub.
+    suspended_ttl: AtomicU64,
     /// Whether a renewal is overdue.
     at_risk: watch::Sender<bool>,
     clock: LeaseClock,
@@ -297,6 +299,7 @@ impl LeaseCell {
     pub(crate) fn new(clock: LeaseClock, deadline: BootTime) -> LeaseCell {
         LeaseCell {
             deadline: Deadline::new(Some(deadline)),
+            suspended_ttl: AtomicU64::new(0),
             at_risk: watch::Sender::new(false),
             clock,
             process: ProcessId::current(),
@@ -305,7 +308,13 @@ impl LeaseCell {
 
     /// The time remaining, or `None` once the lease has expired.
     pub(crate) fn remaining(&self) -> Option<Duration> {
-        if self.is_inherited() { None } else { self.deadline.remaining(&self.clock) }
+        if self.is_inherited() {
+            return None;
+        }
+        match self.deadline.remaining(&self.clock)? {
+            Duration::MAX => Some(Duration::from_nanos(self.suspended_ttl.load(Ordering::Relaxed))),
+            left => Some(left),
+        }
     }
 
     fn is_inherited(&self) -> bool {
@@ -323,6 +332,13 @@ impl LeaseCell {
     /// as expired.
     pub(crate) fn set(&self, deadline: BootTime) -> bool {
         self.deadline.set(Some(deadline))
+    }
+
+    /// Keeps the lease at its full `ttl` until the next [`set`](Self::set), however far the clock
+    /// jumps. This is how the stub renews.
+    pub(crate) fn suspend_expiry(&self, ttl: Duration) {
+        self.suspended_ttl.store(ttl.as_nanos().try_into().unwrap_or(u64::MAX), Ordering::Relaxed);
+        self.deadline.set(None);
     }
 
     pub(crate) fn end(&self) {

@@ -6,8 +6,8 @@
 //! [`ClientEnvironment::production`]. A simulation passes its own environment, so that the same
 //! seed gives the same run. Not part of the stable API.
 //!
-//! The environment does not control the helper threads in `blocking.rs`, `events/queue.rs` and
-//! `sigterm.rs`, or the listening sockets in `listen.rs`. The threads in `log.rs` and `watchdog.rs`
+//! The environment does not control the helper threads in `blocking.rs` and `sigterm.rs`, or the
+//! listening sockets in `listen.rs`. The threads in `events/queue.rs`, `log.rs` and `watchdog.rs`
 //! run only with [`Executor::OwnThread`].
 
 use std::fmt;

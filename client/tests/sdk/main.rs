@@ -19,6 +19,7 @@ mod max_hold;
 mod nesting;
 mod network;
 mod order;
+mod paused_stub;
 mod reader;
 mod reads;
 mod replacement;
