@@ -499,7 +499,8 @@ impl LockGuard {
     /// carries your owner name and the lock's metadata.
     ///
     /// Use this for jobs and webhooks. A crash just before this call lets the work run again, so
-    /// for payments, also use a unique key and a fencing token in the database.
+    /// for payments, also use a unique key and a fencing token in the database. The number of
+    /// done marks is limited: see [`Client::once`](crate::Client::once).
     ///
     /// ```
     /// # use std::time::Duration;
