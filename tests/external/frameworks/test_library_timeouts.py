@@ -60,7 +60,7 @@ def test_a_job_that_swallows_a_real_cancellation_is_not_marked_done(deployment: 
 
     # If its timeout coincides with a cancellation, the newest aiohttp undoes both, so the job completes without seeing either.
     is_undone = (versions, call) == ("newest", "aiohttp_headers")
-    assert deployment.events() == ["a stops", "a stops", "a completes with_the_timeout" if is_undone else "a stops"]
+    assert deployment.events() == ["a stops"] * 3 + ["a completes with_the_timeout" if is_undone else "a stops"]
 
 
 @pytest.mark.parametrize("versions", ["older", "newest"])

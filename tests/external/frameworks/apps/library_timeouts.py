@@ -186,6 +186,12 @@ async def time_out_and_cancel(call: Call, cancel: Callable[[], None]) -> None:
 async def cancel_around_timeout(locks: raftlock.AsyncClient, call: Call) -> None:
     loop = asyncio.get_running_loop()
 
+    async def before_the_call(cancel: Callable[[], None]) -> None:
+        loop.call_soon(cancel)
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        await call(SHORT)
+
     async def after_the_timeout(cancel: Callable[[], None]) -> None:
         await call(SHORT)
         loop.call_soon(cancel)
@@ -197,7 +203,7 @@ async def cancel_around_timeout(locks: raftlock.AsyncClient, call: Call) -> None
     async def with_the_timeout(cancel: Callable[[], None]) -> None:
         await time_out_and_cancel(call, cancel)
 
-    for work in after_the_timeout, before_the_timeout, with_the_timeout:
+    for work in before_the_call, after_the_timeout, before_the_timeout, with_the_timeout:
         await swallow(locks, work.__name__, work)
 
 
