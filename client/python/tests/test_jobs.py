@@ -111,6 +111,8 @@ def test_a_coalesced_run_is_logged(
 
     assert first.result() and not second.result()
     until("the skip is logged", lambda: "job skipped" in caplog.text)
+    assert "job skipped: runs that queue up behind a slow one are coalesced" in caplog.text
+    assert "set min_gap" not in caplog.text
 
 
 def test_a_scheduled_time_in_the_future_counts_as_now(servers: Cluster, name: str) -> None:
