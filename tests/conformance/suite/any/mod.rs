@@ -2,6 +2,7 @@
 //! network or DNS.
 
 mod direct;
+mod failed_acquires;
 mod jobs;
 mod max_hold;
 mod uses;

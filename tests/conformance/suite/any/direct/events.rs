@@ -26,15 +26,16 @@ async fn the_hook_gets_wait_times_hold_times_and_skipped_jobs() {
     let (began, busy) = (tokio::time::Instant::now(), sdk.lock("job").await.expect("free"));
     driver.tell("1", "lock job");
     waiters(&cluster, 1).await;
-    // This second acquire serves as a timer: the first one waits at least 300 ms meanwhile. Its
-    // timeout must produce no event.
+    // This second acquire serves as a timer: the first one waits at least 300 ms meanwhile.
     driver.ask("2", "lock job wait=300", "busy").await;
+    driver.says("event", "failed job").await;
     busy.release().await.expect("released");
     let token = driver.token("1", "held").await;
     let waited = duration(&mut driver, &format!("acquired job {token}")).await;
     assert!((250..=began.elapsed().as_millis()).contains(&waited), "{waited} ms");
 
     driver.ask("3", "lock job wait=300", "busy").await;
+    driver.says("event", "failed job").await;
     driver.ask("1", "release", "released").await;
     let held = duration(&mut driver, &format!("released job {token}")).await;
     assert!(250 <= held && held + waited <= began.elapsed().as_millis() + 2, "{held} ms");
