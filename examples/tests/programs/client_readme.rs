@@ -53,6 +53,7 @@ mod first {
 }
 
 #[rustfmt::skip]
+#[allow(clippy::unit_arg, reason = "only our `println!` causes this")]
 mod jobs {
     use std::time::Duration;
 
