@@ -12,6 +12,20 @@ impl StatusResponse {
     pub fn voters(&self) -> impl Iterator<Item = &MemberStatus> {
         self.members.iter().filter(|member| member.is_voter())
     }
+
+    /// The responding server's own entry in its list of members.
+    pub fn own_member(&self) -> Option<&MemberStatus> {
+        let id = self.node.as_ref()?.id;
+        self.members.iter().find(|member| member.id == id)
+    }
+
+    /// How many more voters can fail without losing the quorum. A voter with a disk problem counts
+    /// as failed. Negative if the other voters are not a quorum.
+    pub fn failures_tolerated(&self) -> i64 {
+        let is_healthy = |voter: &&MemberStatus| voter.is_alive() && voter.disk_problem.is_empty();
+        let healthy = self.voters().filter(is_healthy).count();
+        healthy as i64 - majority(self.voters().count()) as i64
+    }
 }
 
 impl NodeStatus {

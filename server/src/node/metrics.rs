@@ -7,7 +7,6 @@ use std::fmt::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use raftlock_proto::majority;
 use raftlock_proto::v1::{MemberStatus, StatusResponse};
 
 use crate::api::middleware::call_metrics::CallCounts;
@@ -127,10 +126,6 @@ fn server(page: &mut MetricsPage, observed: &Observed) {
 }
 
 fn members(page: &mut MetricsPage, status: &StatusResponse) {
-    let is_healthy = |member: &&MemberStatus| member.is_alive() && member.disk_problem.is_empty();
-    let all = status.voters().count();
-    let healthy = status.voters().filter(is_healthy).count();
-
     let count = |role, state| {
         let members =
             status.members.iter().filter(|member| member.role == role && member.state == state);
@@ -147,12 +142,11 @@ fn members(page: &mut MetricsPage, status: &StatusResponse) {
         members,
     );
 
-    let tolerated = healthy as f64 - majority(all) as f64;
     page.gauge(
         "raftlock_failures_tolerated",
         "Number of additional voters that can fail without losing the quorum. A voter whose disk is stalled, corrupt or too slow \
          counts as failed. Negative if the other voters are not a quorum.",
-        tolerated,
+        status.failures_tolerated() as f64,
     );
 
     // The labels include the id, because a member and its replacement can have the same name until

@@ -322,7 +322,7 @@ def test_outages(reader: Reader) -> None:
         cluster.servers[killed].kill()
         reader.sees(f"{killed} is down", "#servers")
         reader.sees(" (leader)", "#servers")
-        reader.sees("cannot tolerate another failure", "#health")
+        reader.sees(f"Degraded: voter {killed} is down", "#health")
         cluster.servers[killed].start()
         reader.sees("Healthy", "#health")
         frozen = cluster.leader()
@@ -333,7 +333,7 @@ def test_outages(reader: Reader) -> None:
         reader.sees("migrate:db", "#locks")
         for name in ("n1", "n2"):
             cluster.servers[name].kill()
-        reader.sees("No leader: a quorum needs 2 of 3 voters", "#health")
+        reader.sees("2 of 3 voters are dead (n1, n2): start 1 of them", "#health")
         reader.sees("as of", "#stale")
         assert reader.names() == ["migrate:db"], "the locks stay"
         reader.looks_good("no-leader")

@@ -5,6 +5,7 @@ mod client;
 mod crowds;
 pub mod dashboard;
 mod demo;
+mod diagnosis;
 mod every_server;
 mod files;
 mod hangs;

@@ -32,8 +32,7 @@ pub fn with_own_reports(view: &StatusResponse, statuses: &[ServerStatus]) -> Sta
 
 /// The server's own entry in its list of members.
 pub fn own_member((_, response): &ServerStatus) -> Option<&MemberStatus> {
-    let status = response.as_ref().ok()?;
-    status.members.iter().find(|member| Some(member.id) == status.node.as_ref().map(|node| node.id))
+    response.as_ref().ok()?.own_member()
 }
 
 /// Which file a member has lost, in its own words. `None` if it is not among the endpoints.

@@ -1,17 +1,14 @@
 //! `raftlock health`: for health checks of containers and load balancers.
 
-use raftlock_proto::v1::StatusResponse;
 use serde_json::{Value, json};
 
+use super::diagnosis::{self, Finding, Kind, Severity};
 use super::readiness::{in_words, is_healthy};
 use super::status::{self, ServerStatus};
-use super::{disks, latency, reloads, restart_check, tolerance};
+use super::{disks, reloads, restart_check};
 use crate::args::target::Target;
 use crate::output::failure::Failure;
 use crate::output::print;
-
-/// The same threshold as in the alert rules.
-const DONE_MARKS_WARNING_PERCENT: u32 = 80;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -84,69 +81,27 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         }
     }
 
-    let view = restart_check::newest_view(&statuses);
-    for member in view.iter().flat_map(|status| &status.members) {
-        if member.is_voter() && member.is_dead() {
-            print::aside(format_args!(
-                "warning: voter {} is down; restart or replace it",
-                member.name
-            ));
-        }
-    }
-    if let Some(note) = view.and_then(tolerance::note) {
-        print::aside(format_args!("note: {note}"));
-    }
-
-    // Without a leader, a stalled disk may be the reason.
-    let any_view = || {
-        statuses
-            .iter()
-            .filter_map(|(_, response)| response.as_ref().ok())
-            .max_by_key(|status| status.term)
-    };
-    let disk_warnings = match view.or_else(any_view) {
-        Some(view) => disks::warnings(&disks::with_own_reports(view, &statuses), &statuses),
-        None => Vec::new(),
-    };
-    for warning in disk_warnings.into_iter().chain(latency::warnings(&statuses)) {
-        print::aside(format_args!("warning: {warning}"));
-    }
-
-    for server @ (address, _) in &statuses {
-        for warning in own_warnings(server) {
-            print::aside(format_args!("warning: {address}: {warning}"));
-        }
-    }
-
-    if let Some(percent) = statuses.iter().filter_map(done_marks_percent).max()
-        && percent >= DONE_MARKS_WARNING_PERCENT
-    {
-        print::aside(format_args!(
-            "warning: done marks use {percent}% of their limit, and new jobs are rejected at 100%; shorten their retention periods, \
-             or raise sessions_max or table_bytes_max with `raftlock limits`"
-        ));
-    }
-
-    let mut problems = if args.before_restart {
-        let mut objections = restart_check::objections(&statuses, first);
+    let mut problems = Vec::new();
+    if args.before_restart {
+        problems = restart_check::objections(&statuses, first);
         // A rollback may be what repairs the files, so they must not block it.
         if first.is_none() {
-            objections.extend(reloads::objections(&statuses));
+            problems.extend(reloads::objections(&statuses));
         }
-        objections
-    } else {
-        let unhealthy = statuses.iter().filter(|server| !is_healthy(server)).map(in_words);
-        unhealthy.chain(status::split_brain(&statuses)).collect()
-    };
+    }
 
-    let full =
-        statuses.iter().find_map(|(_, response)| response.as_ref().ok().and_then(no_new_locks));
-    match (full, args.new_locks) {
-        (Some(why), true) => problems.push(format!("the cluster is rejecting new locks: {why}")),
-        (Some(why), false) => {
-            print::aside(format_args!("warning: the cluster is rejecting new locks: {why}"))
+    for Finding { kind, text } in diagnosis::diagnose(&statuses) {
+        match kind {
+            Kind::SplitBrain | Kind::Unavailable | Kind::ServerNotReady => {
+                // The restart check has its own rules for these.
+                if !args.before_restart {
+                    problems.push(text);
+                }
+            }
+            Kind::NoNewLocks if args.new_locks => problems.push(text),
+            _ if kind.severity() == Severity::Note => print::aside(format_args!("note: {text}")),
+            _ => print::aside(format_args!("warning: {text}")),
         }
-        (None, _) => {}
     }
 
     match status::not_allowed(&statuses) {
@@ -157,28 +112,6 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
             Err(Failure::NoLeader(problems.join("\n  ")))
         }
     }
-}
-
-/// Why the cluster is rejecting new locks, if `status` is from the leader and gives a reason.
-fn no_new_locks(status: &StatusResponse) -> Option<&str> {
-    let leads = status.node.as_ref().is_some_and(|node| node.is_leader());
-    let yields = !status.ready && !status.other_cluster.is_empty();
-    if !leads || yields {
-        return None;
-    }
-    status.no_new_locks.as_deref().filter(|why| !why.is_empty())
-}
-
-/// The warnings about one server's own settings, CPU time and files.
-fn own_warnings(server @ (_, response): &ServerStatus) -> Vec<String> {
-    let Ok(status) = response else { return Vec::new() };
-    let mut warnings = Vec::from_iter(timing_warning(server).map(str::to_owned));
-    if status.cpu_starved {
-        let advice = "check its CPU limit, and the load on its host";
-        warnings.push(format!("the server is starved of CPU time; {advice}"));
-    }
-    warnings.extend(status.reload_failures.iter().map(reloads::warning));
-    warnings
 }
 
 fn done_marks_percent((_, response): &ServerStatus) -> Option<u32> {
@@ -200,7 +133,7 @@ fn as_json(server: &ServerStatus) -> Value {
         "endpoint": address,
         "healthy": is_healthy(server),
         "leader_name": leader,
-        "no_new_locks": response.as_ref().ok().and_then(no_new_locks),
+        "no_new_locks": response.as_ref().ok().and_then(diagnosis::no_new_locks),
         "timing_warning": timing_warning(server),
         "done_marks_percent": done_marks_percent(server),
         "disk_problem": disks::own_member(server)

@@ -1,5 +1,6 @@
 //! Commands that inspect and administer a cluster.
 
+pub mod diagnosis;
 mod disks;
 pub mod health;
 mod latency;

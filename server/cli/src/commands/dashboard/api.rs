@@ -1,10 +1,10 @@
-//! The dashboard's API: the same calls as `status`, `list`, `get`, `why`, `history`, `teams`
+//! The dashboard's API: the same calls as `health`, `list`, `get`, `why`, `history`, `teams`
 //! and `revoke`.
 
 use raftlock_proto::v1::{GetLockRequest, ListLocksRequest, LockSummary, RevokeRequest};
 use serde_json::{Value, json};
 
-use super::{lock_history, quotas};
+use super::{headline, lock_history, quotas};
 use crate::args::target::Target;
 use crate::commands::cluster::{status, teams};
 use crate::commands::locks::revoke::call;
@@ -109,6 +109,7 @@ impl DashboardApi<'_> {
         let (servers, locks) =
             tokio::join!(status::ask_all(self.target), list::page(&request, self.target));
 
+        let health = headline::of(&servers);
         let servers: Vec<Value> = servers
             .iter()
             .map(|(endpoint, response)| {
@@ -125,7 +126,12 @@ impl DashboardApi<'_> {
             })
             .collect();
 
-        let mut view = json!({ "servers": servers, "locks": [], "read_only": self.read_only });
+        let mut view = json!({
+            "health": health,
+            "servers": servers,
+            "locks": [],
+            "read_only": self.read_only,
+        });
         if self.target.is_named {
             // The dashboard shows `raftlock` commands for the user to copy, and these need the same
             // `--endpoints`.

@@ -13,6 +13,7 @@
 //! | HTML in lock names or metadata | Both are rendered as text, and `content-security-policy` blocks all other scripts |
 
 mod api;
+mod headline;
 mod lock_history;
 mod quotas;
 

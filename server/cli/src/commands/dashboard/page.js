@@ -166,29 +166,12 @@ function grantsPerSecond(view) {
   return first && last >= first && ended > began ? 1000 * (last - first) / (ended - began) : null;
 }
 
-/** In one line: does the cluster work, and what may still fail? */
-function health(view) {
-  const answering = view.servers.filter(server => server.node), known = answering.find(server => server.ready) ?? answering[0];
-  const refused = view.servers.find(server => server.error === "permission_denied");
-  if (!known) return refused ? ["plain", "Server status requires the “observe” permission"] : ["bad", "All servers are unreachable"];
-  const voters = known.members.filter(member => member.role === "voter"), quorum = Math.floor(voters.length / 2) + 1;
-  const silent = member => view.servers.some(server => server.endpoint === member.address && server.error);
-  const lost = voters.filter(member => member.state === "dead" || silent(member)), spare = voters.length - lost.length - quorum;
-  if (!answering.some(server => server.ready) || view.error === "unavailable") {
-    return ["bad", spare < 0 ? `No leader: a quorum needs ${quorum} of ${voters.length} voters` : "No leader: election in progress"];
-  }
-  const full = answering.find(server => server.node.role === "leader")?.no_new_locks;
-  if (full) return ["bad", `Rejecting new locks: ${full}`];
-  if (answering.some(server => server.disk_low)) return ["warn", "Degraded: a disk is nearly full"];
-  if (["slow", "fast"].includes(known.cluster_clock)) return ["warn", `Degraded: the cluster clock is running ${known.cluster_clock}`];
-  if (voters.length === 1) return ["", "Running as a single server"];
-  if (spare <= 0) return ["warn", "Degraded: cannot tolerate another failure"];
-  return ["", `Healthy: tolerates ${many(spare, "server failure", "server failures")}`];
-}
+/** The CSS class for each severity of the headline. */
+const TONES = { critical: "bad", warning: "warn", unknown: "plain", ok: "" };
 
 function drawHead(view) {
   const known = view.servers.find(server => server.ready) ?? view.servers.find(server => server.node);
-  const [tone, words] = health(view);
+  const tone = TONES[view.health.severity], words = view.health.text;
   say($("cluster"), known?.cluster_name || "RaftLock");
   document.title = (tone === "bad" ? "✕ " : "") + $("cluster").textContent + " – RaftLock";
   $("health").className = tone;
