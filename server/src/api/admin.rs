@@ -90,6 +90,7 @@ impl AdminService {
             disk_low: self.ranks.disk_is_low(),
             disk_free_bytes: self.ranks.free_bytes(),
             corruption: disk.corruption.clone().unwrap_or_default(),
+            deleted_file: disk.deleted_file.clone().unwrap_or_default(),
             disk_wait_ms: disk.probe_began.map_or(0, |began| began.elapsed().as_millis() as u64),
             last_resort_leader: self.ranks.is_last_resort(),
             cluster_clock: self.pace.as_str().to_owned(),
@@ -154,7 +155,7 @@ impl AdminService {
             }
         });
 
-        // `raftlock health` matches this text.
+        // The `raftlock health` of 0.3.0 matches this text.
         let deleted = disk.deleted_file.as_ref().map(|file| format!("{file} was deleted"));
         status.no_new_locks =
             self.bootstrap.pending_takeover().or(deleted).or(status.no_new_locks.take());

@@ -35,11 +35,11 @@ pub fn own_member((_, response): &ServerStatus) -> Option<&MemberStatus> {
     response.as_ref().ok()?.own_member()
 }
 
-/// Which file a member has lost, in its own words. `None` if it is not among the endpoints.
-fn deletion<'a>(member: &MemberStatus, statuses: &'a [ServerStatus]) -> Option<&'a str> {
+/// Which file a member has lost. `None` if it is not among the endpoints.
+fn deleted_file<'a>(member: &MemberStatus, statuses: &'a [ServerStatus]) -> Option<&'a str> {
     let is_own = |own: &MemberStatus| own.id == member.id && own.disk_problem == "deleted";
     let (_, status) = statuses.iter().find(|server| own_member(server).is_some_and(is_own))?;
-    status.as_ref().ok()?.no_new_locks.as_deref().filter(|why| why.ends_with(" was deleted"))
+    Some(&*status.as_ref().ok()?.deleted_file).filter(|file| !file.is_empty())
 }
 
 /// One warning for each live member with a disk problem, including the next step. At most one
@@ -64,8 +64,9 @@ pub fn warnings(view: &StatusResponse, statuses: &[ServerStatus]) -> Vec<String>
 
     // A graceful shutdown copies the open WAL into its database, so that repair needs no
     // healthy voter.
-    let lacks_only_wal =
-        |member: &MemberStatus| deletion(member, statuses).is_some_and(|why| why.contains("-wal "));
+    let lacks_only_wal = |member: &MemberStatus| {
+        deleted_file(member, statuses).is_some_and(|file| file.ends_with("-wal"))
+    };
     let may_stop = |member: &MemberStatus| match lacks_only_wal(member) {
         true => is_spare(member) || (view.voters().count() < 3 && view.voters().all(is_up)),
         false => has_copy && is_damaged(member) && is_spare(member),
@@ -107,7 +108,9 @@ pub fn warnings(view: &StatusResponse, statuses: &[ServerStatus]) -> Vec<String>
     };
 
     let warning = |member: &MemberStatus| {
-        let file = deletion(member, statuses).map(|why| format!(" ({why})")).unwrap_or_default();
+        let file = deleted_file(member, statuses)
+            .map(|file| format!(" ({file} was deleted)"))
+            .unwrap_or_default();
         Some(format!("{} {}: {}{file}", member.name, problem(member)?, advice(member)))
     };
     affected.iter().copied().filter_map(warning).collect()
