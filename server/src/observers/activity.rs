@@ -88,7 +88,7 @@ impl Default for LockActivity {
             timed_out: AtomicU64::default(),
             found_done: AtomicU64::default(),
             failed_runs: AtomicU64::default(),
-            failed_run_log: LogThrottle::default(),
+            failed_run_log: LogThrottle::per_second(FailedRuns::NAMES_MAX),
             sessions_expired: AtomicU64::default(),
             sessions_closed: AtomicU64::default(),
             elections: AtomicU64::default(),
@@ -122,16 +122,20 @@ impl LockActivity {
         }
     }
 
-    /// Counts failed runs, and logs a lock name, which the metric cannot carry.
-    pub fn add_failed_runs(&self, FailedRuns { count, name }: &FailedRuns) {
+    /// Counts failed runs, and logs their lock names, which the metric cannot carry.
+    pub fn add_failed_runs(&self, FailedRuns { count, names }: &FailedRuns) {
         self.failed_runs.fetch_add(*count, Ordering::Relaxed);
-        if let Some(left_out) = self.failed_run_log.pass() {
-            // Do not reword this message: operators search their logs for it.
-            tracing::warn!(
-                name = name.as_str(),
-                left_out,
-                "a periodic job ended without being marked done"
-            );
+        self.failed_run_log.leave_out(count - names.len() as u64);
+
+        for name in names {
+            if let Some(left_out) = self.failed_run_log.pass() {
+                // Do not reword this message: operators search their logs for it.
+                tracing::warn!(
+                    name = name.as_str(),
+                    left_out,
+                    "a periodic job ended without being marked done"
+                );
+            }
         }
     }
 

@@ -65,3 +65,21 @@ async fn only_a_run_that_outlasts_its_period_overruns_and_only_one_without_a_mar
     assert_eq!(metric(&http, "raftlock_job_failures_total").await, 1);
     cluster.until_logged("without being marked done name=\"hung\"").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_log_names_every_job_of_several_that_fail_together() {
+    let cluster = Processes::start(1, &[]).await;
+    let client = Client::connect([&cluster.servers[0].listen]).await.unwrap();
+    let names = Vec::from_iter((0..12).map(|number| format!("nightly-{number}")));
+
+    let mut runs = Vec::new();
+    for name in &names {
+        let daily = Schedule::every(Duration::from_hours(24));
+        runs.push(client.lock(name).scheduled(daily, Duration::ZERO).await.unwrap());
+    }
+    drop(runs);
+
+    for name in &names {
+        cluster.until_logged(&format!("without being marked done name=\"{name}\"")).await;
+    }
+}

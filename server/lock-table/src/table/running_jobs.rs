@@ -11,12 +11,17 @@ use crate::types::{ClusterTime, Name, Sequence, Token};
 pub(crate) type RunningJobs = BTreeSet<(ClusterTime, Sequence)>;
 
 /// Runs of periodic jobs that have ended without a done mark.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FailedRuns {
     /// How many there were.
     pub count: u64,
-    /// The lock of the first one.
-    pub name: Name,
+    /// The locks of the first [`FailedRuns::NAMES_MAX`] runs.
+    pub names: Vec<Name>,
+}
+
+impl FailedRuns {
+    /// More names would flood a log, and would accumulate in a table whose owner never takes them.
+    pub const NAMES_MAX: usize = 100;
 }
 
 impl LockTable {
@@ -52,8 +57,11 @@ impl LockTable {
     /// Records a failed run, if the removed request was a running job.
     pub(crate) fn note_run_removed(&mut self, sequence: Sequence, request: &Request) {
         if overruns_at(request).is_some_and(|at| self.running_jobs.remove(&(at, sequence))) {
-            let name = request.names.as_slice()[0].clone();
-            self.failed_runs.get_or_insert(FailedRuns { count: 0, name }).count += 1;
+            let failed = self.failed_runs.get_or_insert_default();
+            failed.count += 1;
+            if failed.names.len() < FailedRuns::NAMES_MAX {
+                failed.names.push(request.names.as_slice()[0].clone());
+            }
         }
     }
 
