@@ -346,6 +346,7 @@ pub fn waited_for(name: &Name, view: LockView) -> v1::LockSummary {
         holder: last,
         holder_count: view.holder_count,
         queue_length: view.queue_length,
+        longest_held_ms: view.holders.first().map_or(0, |oldest| oldest.held_ms),
         waiting_ms: 0,
     };
 
@@ -398,6 +399,7 @@ pub fn lock_summary(summary: lock_table::LockLine) -> v1::LockSummary {
         queue_length: summary.queue_length,
         done: held.as_ref().is_some_and(|held| held.is_done),
         held_ms: held.as_ref().map_or(0, |held| clamp(held.held_ms)),
+        longest_held_ms: clamp(summary.longest_held_ms),
         waiting_ms: clamp(summary.waiting_ms),
         revoked: held.is_some_and(|held| held.revocation.is_some()),
         ..Default::default()

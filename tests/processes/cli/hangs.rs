@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use raftlock::Client;
 use serde_json::Value;
 
-use crate::support::cli::{Server, finish, raftlock, until};
+use crate::support::cli::{Running, Server, finish, raftlock, until};
 
 fn server_with_history() -> Server {
     Server::with(|serve| _ = serve.arg("--history=16MiB"))
@@ -37,6 +37,28 @@ fn list_shows_how_long_each_lock_has_been_held() {
         assert_eq!(last_column[..2], ["HELD", "-"], "{table}");
         humantime::parse_duration(last_column[2]).expect("a duration").as_secs() >= 1
     });
+}
+
+#[test]
+fn a_newer_holder_of_a_semaphore_does_not_hide_a_hung_one() {
+    let server = Server::start();
+    let permit =
+        |owner| ["lock", "export", "--permits=1/2", "--ttl=1h", "--wait=10m", "--id", owner];
+    let summary = |flags: &[&str]| {
+        server.run(["list", "--json"].iter().chain(flags)).exits(0).json()[0].take()
+    };
+
+    server.run(permit("hung")).exits(0);
+    until("the hold has aged", || summary(&[])["held_ms"].as_u64() >= Some(1_000));
+    server.run(permit("healthy")).exits(0);
+    let _waiter = Running::start(server.command(permit("next")));
+    until("it waits", || summary(&[])["queue_length"] == 1);
+
+    for flags in [&[][..], &["--waiting"]] {
+        let lock = summary(flags);
+        let [held, longest] = ["held_ms", "longest_held_ms"].map(|key| lock[key].as_u64().unwrap());
+        assert!(lock["owner"] == "healthy" && longest >= held + 1_000, "{lock}");
+    }
 }
 
 #[test]

@@ -76,6 +76,8 @@ pub struct LockLine {
     pub mode: LockMode,
     pub holder_count: u32,
     pub queue_length: u32,
+    /// How long the oldest holder has held the lock, or 0 if there are no holders.
+    pub longest_held_ms: u64,
     /// How long the oldest waiter has waited, or 0 if there are no waiters.
     pub waiting_ms: u64,
 }
@@ -325,16 +327,15 @@ impl LockTable {
 
     fn summary(&self, name: &Name, lock: &Lock) -> Option<LockLine> {
         let first = lock.first_holder().or_else(|| lock.queue().first())?;
+        let age = |sequence| self.now().since(self.request(sequence).state.since());
         Some(LockLine {
             name: name.clone(),
             holder: self.holder_latest(lock).and_then(|holder| self.holder_view(holder)),
             mode: self.request(first).mode,
             holder_count: saturated(lock.holder_count()),
             queue_length: saturated(lock.queue().len()),
-            waiting_ms: lock
-                .queue()
-                .first()
-                .map_or(0, |waiter| self.now().since(self.request(waiter).state.since())),
+            longest_held_ms: lock.first_holder().map_or(0, age),
+            waiting_ms: lock.queue().first().map_or(0, age),
         })
     }
 

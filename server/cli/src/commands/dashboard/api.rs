@@ -189,6 +189,7 @@ fn row(lock: &LockSummary) -> Value {
         "holder_count": lock.holder_count,
         "queue_length": lock.queue_length,
         "held_ms": lock.held_ms,
+        "longest_held_ms": lock.longest_held_ms,
         "waiting_ms": lock.waiting_ms,
         "holders": lock.holders.iter().map(|holder| owner(&holder.owner)).collect::<Value>(),
         "waiters": lock.waiters.iter().map(|waiter| owner(&waiter.owner)).collect::<Value>(),

@@ -317,9 +317,9 @@ function drawList() {
   const locks = tab === "lost" ? [] : tab === "all" ? state.listed.map(lock => known.get(lock.name) ?? lock) : [...view.locks].sort((a, b) => total(b) - total(a));
   sync($("locks").tBodies[0], locks.map(lock => ({ ...shown(lock), chosen: state.open === lock.name })), lock => lock.name, drawRow);
   // Times change with each look. To make 300 rows anew for them would fill the tab with garbage.
-  locks.forEach(({ held_ms, waiting_ms }, at) => {
+  locks.forEach(({ longest_held_ms, waiting_ms }, at) => {
     const { cells } = $("locks").tBodies[0].rows[at];
-    say(cells[2], held_ms ? brief(held_ms) : "");
+    say(cells[2], longest_held_ms ? brief(longest_held_ms) : "");
     say(cells[4], waiting_ms ? brief(waiting_ms) : "");
   });
   const holds = tab === "lost" && lost?.holds || [];

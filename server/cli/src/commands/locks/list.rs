@@ -35,7 +35,8 @@ Examples:
 
 /// List locks that are held or have waiters.
 ///
-/// Locks are sorted by name. HELD shows how long HOLDER has had the lock. A lock that is marked done
+/// Locks are sorted by name. HELD shows how long the oldest holder has had the lock. If there are
+/// several, HOLDER may be another one: `raftlock get` shows them all. A lock that is marked done
 /// shows `done` under MODE, and the rest of its retention period under REMAINING.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -282,7 +283,13 @@ async fn request_page(
         let request = attempt.request(request.clone());
         attempt.client.list_locks(request).await
     });
-    page.await.map_err(|reason| reason.into_failure(""))
+    let mut page = page.await.map_err(|reason| reason.into_failure(""))?;
+
+    // A 0.3.0 leader does not set this field.
+    for lock in &mut page.locks {
+        lock.longest_held_ms = lock.longest_held_ms.max(lock.held_ms);
+    }
+    Ok(page)
 }
 
 fn waiting_row(lock: &LockSummary) -> [String; 6] {
@@ -295,7 +302,7 @@ fn waiting_row(lock: &LockSummary) -> [String; 6] {
         lock.queue_length.to_string(),
         print::brief_ms(lock.waiting_ms),
         if_held(format!("{}{others}", lock.owner)),
-        if_held(print::brief_ms(lock.held_ms)),
+        if_held(print::brief_ms(lock.longest_held_ms)),
         if lock.revoked { "revoked".to_owned() } else { String::new() },
     ]
 }
@@ -310,7 +317,7 @@ fn row(lock: &LockSummary) -> [String; 8] {
         if lock.done { "done" } else { print::mode(lock.mode()) }.to_owned(),
         lock.holder_count.to_string(),
         lock.queue_length.to_string(),
-        if lock.done { "-".to_owned() } else { if_held(print::brief_ms(lock.held_ms)) },
+        if lock.done { "-".to_owned() } else { if_held(print::brief_ms(lock.longest_held_ms)) },
     ]
 }
 
