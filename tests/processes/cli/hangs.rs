@@ -62,14 +62,25 @@ fn a_newer_holder_of_a_semaphore_does_not_hide_a_hung_one() {
 }
 
 #[test]
-fn a_time_without_seconds_finds_the_holders_of_that_minute() {
+fn a_time_finds_the_holders_of_its_last_written_unit() {
     let server = server_with_history();
     server.run(["run", "job", "--id=ann", "--", "true"]).exits(0);
     let ended = holds(&server, &[])[0]["held"]["to_ms"].as_i64().expect("a time");
 
-    for minute in [utc(ended, "%H:%M"), utc(ended, "%F %H:%M")] {
-        assert_eq!(holds(&server, &["--at", &minute])[0]["owner"], "ann");
+    for format in ["%F", "%H:%M", "%F %H:%M", "%F %T"] {
+        for flag in ["--at", "--until"] {
+            let found = holds(&server, &[flag, &utc(ended, format)]);
+            assert!(found.len() == 1 && found[0]["owner"] == "ann", "{flag} {format}: {found:?}");
+        }
     }
+
+    let searched = |flag| server.run(["history", "job", flag]).exits(0).stdout;
+    let day = searched("--at=2020-01-31");
+    assert!(
+        day.contains("Searched from 2020-01-31 00:00:00 to 2020-01-31 23:59:59 (UTC)"),
+        "{day}"
+    );
+    assert!(searched("--until=9999-12-31 23:00-10:00").contains("until 9999-12-31 23:59:59"));
 
     let instant = utc(ended + 1, "%F %T%.3f");
     let empty = server.run(["history", "job", "--at", &instant]).exits(0).stdout;

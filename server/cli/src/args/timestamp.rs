@@ -25,14 +25,38 @@ pub fn parse(text: &str) -> Result<i64, String> {
     parse_at(text.trim(), unix_ms())
 }
 
-/// Like [`parse`], but a time without seconds covers that minute. Any other text is an instant.
+/// Like [`parse`], but returns the whole of the last unit that is written: a day, a minute, a second
+/// or a fraction of one. A duration is an instant.
 pub fn parse_span(text: &str) -> Result<RangeInclusive<i64>, String> {
     let start = parse(text)?;
-    Ok(start..=if is_minute(text.trim()) { start + 59_999 } else { start })
+    Ok(start..=start + (last_unit_ms(text.trim()) - 1))
 }
 
-fn is_minute(text: &str) -> bool {
-    [text, &on_first_day(text)].into_iter().any(|text| in_format(text, WITHOUT_SECONDS).is_some())
+/// The last millisecond of [`parse_span`].
+pub fn parse_end(text: &str) -> Result<i64, String> {
+    parse_span(text).map(|span| *span.end())
+}
+
+fn last_unit_ms(text: &str) -> i64 {
+    let has_format = |format| {
+        [text, &on_first_day(text)].into_iter().any(|text| in_format(text, format).is_some())
+    };
+
+    if has_format(WITH_SECONDS) {
+        let fraction = text.split_once(['.', ',']).map_or("", |(_, fraction)| fraction);
+        match fraction.bytes().take_while(u8::is_ascii_digit).count() {
+            0 => 1_000,
+            1 => 100,
+            2 => 10,
+            _ => 1,
+        }
+    } else if has_format(WITHOUT_SECONDS) {
+        60_000
+    } else if date(text).is_some() {
+        DAY_MS
+    } else {
+        1
+    }
 }
 
 fn on_first_day(time_of_day: &str) -> String {
@@ -40,7 +64,7 @@ fn on_first_day(time_of_day: &str) -> String {
 }
 
 fn parse_at(text: &str, now_ms: i64) -> Result<i64, String> {
-    if let Some(time) = date_and_time(text).or_else(|| date_and_time(&format!("{text} 00:00"))) {
+    if let Some(time) = date_and_time(text).or_else(|| date(text)) {
         return Ok(time);
     }
 
@@ -66,6 +90,10 @@ fn parse_at(text: &str, now_ms: i64) -> Result<i64, String> {
          times are in UTC unless they have a numeric offset"
     })?;
     Ok(now_ms.saturating_sub(i64::try_from(ago.as_millis()).unwrap_or(i64::MAX)))
+}
+
+fn date(text: &str) -> Option<i64> {
+    date_and_time(&format!("{text} 00:00"))
 }
 
 fn date_and_time(text: &str) -> Option<i64> {
@@ -119,14 +147,19 @@ mod tests {
     }
 
     #[test]
-    fn only_a_time_without_seconds_covers_a_minute() {
-        let length = |text| parse_span(text).map(|span| span.end() - span.start());
-        for text in ["03:12", "3:12", "03:12+01:00", "2026-03-02 03:12", "2026-03-02T03:12Z"] {
-            assert_eq!(length(text), Ok(59_999), "{text}");
-        }
-        for text in ["03:12:00", "03:12:00+01:00", "2026-03-02T03:12:00Z", "2026-03-02", "5m", "90"]
-        {
-            assert_eq!(length(text), Ok(0), "{text}");
+    fn a_time_covers_its_last_written_unit() {
+        for (texts, unit_ms) in [
+            (&["2026-03-02", " 2026-3-2 "][..], DAY_MS),
+            (&["03:12", "3:12", "03:12+01:00", "2026-03-02 03:12", "2026-03-02T03:12Z"], 60_000),
+            (&["03:12:00", "03:12:00+01:00", "2026-03-02T03:12:00Z"], 1_000),
+            (&["03:12:00.5", "03:12:00,5+0100"], 100),
+            (&["03:12:00.123", "2026-03-02T03:12:00.123456Z"], 1),
+            (&["5m", "90", "0.5"], 1),
+        ] {
+            for text in texts {
+                let span = parse_span(text).unwrap();
+                assert_eq!(span.end() - span.start() + 1, unit_ms, "{text}");
+            }
         }
     }
 

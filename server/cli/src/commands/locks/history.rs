@@ -68,10 +68,14 @@ pub struct Args {
     #[arg(long, value_name = "TIME", value_parser = timestamp::parse)]
     since: Option<i64>,
     /// Show only grants that were held at or before TIME. Accepts the same formats as --since.
-    #[arg(long, value_name = "TIME", value_parser = timestamp::parse)]
+    ///
+    /// TIME covers its last written unit, so 2026-01-31 includes that day, and 02:30 that minute.
+    #[arg(long, value_name = "TIME", value_parser = timestamp::parse_end)]
     until: Option<i64>,
-    /// Show only grants that were held at TIME. Accepts the same formats as --since. A time without
-    /// seconds, such as 02:13, covers that minute.
+    /// Show only grants that were held at TIME. Accepts the same formats as --since.
+    ///
+    /// TIME covers its last written unit: 02:13 is a minute, 02:13:00 a second, and 02:13:00.000
+    /// a millisecond.
     #[arg(
         long,
         value_name = "TIME",
@@ -101,6 +105,16 @@ impl Args {
     /// The end of the requested period, in Unix milliseconds.
     fn until_ms(&self) -> Option<i64> {
         self.at.as_ref().map(|at| *at.end()).or(self.until)
+    }
+
+    /// The requested period in words, which shows the user how the times were read.
+    fn period(&self) -> Option<String> {
+        match (self.since_ms().map(format_utc), self.until_ms().map(format_utc)) {
+            (Some(since), Some(until)) => Some(format!("from {since} to {until}")),
+            (Some(since), None) => Some(format!("since {since}")),
+            (None, Some(until)) => Some(format!("until {until}")),
+            (None, None) => None,
+        }
     }
 }
 
@@ -283,6 +297,9 @@ impl Report {
         }
 
         print::line("")?;
+        if let Some(period) = args.period() {
+            print::line(format_args!("Searched {period} (UTC)."))?;
+        }
         self.print_notes_on_holds(args)?;
         self.print_notes_on_search()?;
         self.print_notes_on_coverage()
@@ -577,7 +594,10 @@ pub fn ending(hold: &PastHold) -> String {
 
 /// Formats a time in UTC, omitting the date if it is today.
 fn format_utc(unix_ms: i64) -> String {
-    let since_epoch = Duration::from_millis(unix_ms.try_into().unwrap_or_default());
+    /// The end of the year 9999, after which humantime cannot format a time.
+    const LATEST_MS: i64 = 253_402_300_799_999;
+
+    let since_epoch = Duration::from_millis(unix_ms.clamp(0, LATEST_MS).cast_unsigned());
     let text =
         humantime::format_rfc3339_seconds(UNIX_EPOCH + since_epoch).to_string().replace('T', " ");
     let text = text.trim_end_matches('Z');
