@@ -422,9 +422,24 @@ pub async fn describe_last_hold(name: &str, target: &Target) -> Option<String> {
     let request = HistoryRequest { resource_id: name.to_owned(), most: 1, ..Default::default() };
     let mut responses = calls::successful_responses(ask_each(&request, target).await).ok()?;
     responses.retain(|response| !response.only_lost);
+    last_hold_in_words(responses)
+}
 
-    let [_, from, to, held_for, owner, _, ending] = row(&merged(&responses, 1).pop()?);
-    Some(format!("Last held by {owner} for {held_for}, from {from} to {to} UTC ({ending})"))
+/// Adds a second line if the history has a gap after that hold, which may hide a later one.
+fn last_hold_in_words(responses: Vec<HistoryResponse>) -> Option<String> {
+    let last = merged(&responses, 1).pop()?;
+    let [_, from, to, held_for, owner, _, ending] = row(&last);
+    let mut text =
+        format!("Last held by {owner} for {held_for}, from {from} to {to} UTC ({ending})");
+
+    if let Some(gap) = gaps_in_history(&most_complete(responses), span(&last).to_ms, 0).last() {
+        text += &format!(
+            "\nA later holder may be missing: none of these servers has history from {} to {} UTC",
+            format_utc(gap.from_ms),
+            format_utc(gap.to_ms)
+        );
+    }
+    Some(text)
 }
 
 pub fn span(hold: &PastHold) -> TimeSpan {
@@ -640,6 +655,21 @@ mod tests {
             spans(&most_complete(vec![forgetful, hurried, server(10, &[(20, 30)])]), 0),
             [(20, 30)]
         );
+    }
+
+    #[test]
+    fn the_last_hold_is_qualified_only_by_a_later_gap() {
+        let is_qualified = |from_ms, to_ms| {
+            let held = Some(TimeSpan { from_ms: 40, to_ms: 50 });
+            let response = HistoryResponse {
+                holds: vec![PastHold { held, ..Default::default() }],
+                gaps: vec![TimeSpan { from_ms, to_ms }],
+                ..Default::default()
+            };
+            last_hold_in_words(vec![response]).unwrap().contains("A later holder may be missing")
+        };
+        assert!(is_qualified(60, 70));
+        assert!(!is_qualified(20, 30));
     }
 
     #[test]
