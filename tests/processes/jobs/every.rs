@@ -94,11 +94,12 @@ fn the_restore_script_keeps_the_start_time_of_a_periodic_run() {
 }
 
 #[test]
-fn an_invalid_min_gap_is_rejected_before_anything_runs() {
+fn an_invalid_period_or_gap_is_rejected_before_anything_runs() {
     for (flags, complaint) in [
         ("--every 1d --min-gap 1d", "less than --every (1day), got 1day"),
         ("--every 1d --min-gap 30ms", "got 30ms"),
         ("--keep 1d --min-gap 1h", "--keep"),
+        ("--every 367d", "366d, got 367d"),
     ] {
         let line = format!("once job {flags} -- echo ran");
         assert_eq!(finish(raftlock(line.split(' '))).exits(2).complains(&[complaint]).stdout, "");
