@@ -69,7 +69,8 @@ fn token_restricts_only_an_empty_file_that_every_user_can_read() {
     ] {
         let mut script = sh(&format!("umask 022; {prepare}; raftlock token app >> $0"));
         script.arg(name).current_dir(&dir);
-        finish(script).exits(0);
+        let has_warned = finish(script).exits(0).stderr.contains("every user can read this file");
+        assert_eq!(has_warned, mode == 0o644, "{name}");
 
         let file = fs::metadata(dir.path().join(name)).expect("written");
         assert_eq!(file.permissions().mode() & 0o777, mode, "{name}");

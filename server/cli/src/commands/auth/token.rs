@@ -43,12 +43,15 @@ fn restrict_stdout() {
     let stdout = std::io::stdout();
     let Ok(file) = fstat(&stdout) else { return };
 
-    let is_new = FileType::from_raw_mode(file.st_mode).is_file() && file.st_size == 0;
+    let is_file = FileType::from_raw_mode(file.st_mode).is_file();
     let is_public = Mode::from_raw_mode(file.st_mode).contains(Mode::ROTH);
-    if is_new
-        && is_public
-        && let Err(error) = fchmod(&stdout, Mode::RUSR | Mode::WUSR)
-    {
+    if !is_file || !is_public {
+        return;
+    }
+
+    if file.st_size > 0 {
+        print::aside("warning: every user can read this file; restrict it with `chmod o-r`");
+    } else if let Err(error) = fchmod(&stdout, Mode::RUSR | Mode::WUSR) {
         print::aside(format_args!("warning: cannot restrict the file to its owner: {error}"));
     }
 }
