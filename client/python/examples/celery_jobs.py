@@ -2,6 +2,7 @@
 Celery: a task that runs on one worker at a time, and a task that runs once a day. Set RAFTLOCK_ENDPOINTS to your servers.
 
 Neither task waits for its lock, so a hung run occupies only one process. `time_limit` terminates that process, which frees the lock.
+It does not stop subprocesses, so give them a shorter limit.
 Use the default pool, prefork: a thread pool ignores the limit. Do not add `max_hold`, which frees the lock while the task keeps running.
 """
 
