@@ -81,9 +81,6 @@ def query(expression: str) -> float | None:
 def test_the_secure_cluster_tutorial(rig: Rig) -> None:
     """Runs the commands as printed. They use fixed ports, and need a data directory that is not in memory."""
     *start, stop = re.findall(r"(?ms)^```sh\n(.*?)^```", (ROOT / "docs/operations/secure-cluster.md").read_text())
-    # A reader pauses between the steps, which gives the servers time to start.
-    pause = "until raftlock health --tls certs/oncall &> /dev/null; do sleep 0.1; done"
-    start = [f"{step}{pause}" if "raftlock serve" in step else step for step in start]
     with private_loopback(), tempfile.TemporaryDirectory(dir=ROOT / "target") as directory:
         script = ["set -euo pipefail", f"cd '{directory}'", *start, "until [ -e stop ]; do sleep 0.1; done", stop, "wait"]
         # When the shell exits, the kernel kills everything in its PID namespace.
