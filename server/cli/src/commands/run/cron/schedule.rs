@@ -10,6 +10,17 @@ const ZONE_PREFIX: &str = "CRON_TZ=";
 
 const QUOTING: &str = "put the whole schedule in quotes, as in --cron '0 2 * * *'";
 
+const ZONE_FIRST: &str = "write the time zone first, as in 'CRON_TZ=Europe/Berlin 0 2 * * *'";
+
+/// The name of each field, and its values.
+const FIELDS: [(&str, &str); 5] = [
+    ("minute", "0-59"),
+    ("hour", "0-23"),
+    ("day of month", "1-31"),
+    ("month", "1-12 or jan-dec"),
+    ("day of week", "0-7 or sun-sat"),
+];
+
 /// A crontab schedule: five fields or a nickname, with an optional `CRON_TZ=Zone` before them.
 #[derive(Clone, Debug)]
 pub struct CronSchedule {
@@ -22,12 +33,19 @@ pub struct CronSchedule {
 
 impl CronSchedule {
     pub fn parse(text: &str) -> Result<CronSchedule, String> {
+        if text.contains(['‘', '’', '“', '”']) {
+            return Err("replace the curly quotes with straight ones".to_owned());
+        }
         let mut words: Vec<&str> = text.split_whitespace().collect();
 
         let mut zone = None;
         if let Some(prefix) = words.first().filter(|word| word.contains('=')) {
             zone = Some(parse_zone(prefix)?);
             words.remove(0);
+        }
+
+        if words.iter().any(|word| word.contains('=') || TimeZone::get(word).is_ok()) {
+            return Err(ZONE_FIRST.to_owned());
         }
 
         let rule = fixed_time_rule(&words)?;
@@ -39,7 +57,9 @@ impl CronSchedule {
             .build();
 
         let fields = words.join(" ");
-        let cron = parser.parse(&fields).map_err(explain)?;
+        let cron = parser
+            .parse(&fields)
+            .map_err(|error| invalid_field(&parser, &words).unwrap_or_else(|| explain(error)))?;
         Ok(CronSchedule { fields, zone, cron: Box::new(cron) })
     }
 
@@ -60,9 +80,9 @@ impl CronSchedule {
 }
 
 fn parse_zone(prefix: &str) -> Result<TimeZone, String> {
-    let Some(name) = prefix.strip_prefix(ZONE_PREFIX) else {
-        return Err(format!("write the time zone as {ZONE_PREFIX}Europe/Berlin"));
-    };
+    let name = prefix.strip_prefix(ZONE_PREFIX).ok_or(ZONE_FIRST)?;
+    // A crontab may quote the value of a variable.
+    let name = name.trim_matches(['"', '\'']);
     TimeZone::get(name)
         .map_err(|_| format!("unknown time zone {name:?}; use a name such as Europe/Berlin or UTC"))
 }
@@ -91,12 +111,29 @@ fn fixed_time_rule(fields: &[&str]) -> Result<FixedTimeRule, String> {
         [_, _, _, _, _] => Ok(FixedTimeRule::All),
         _ => {
             let count = fields.len();
-            let advice = if count > 5 { "omit the seconds, the year and the user" } else { QUOTING };
+            let has_split_list = fields.iter().any(|field| field.ends_with(','));
+            let advice = match count {
+                _ if has_split_list => "remove the spaces after the commas",
+                // A shell splits a schedule without quotes, and only its first word arrives here.
+                0 | 1 => QUOTING,
+                2..5 => "write * for each field that you left out",
+                _ => "omit the seconds, the year and the user",
+            };
             Err(format!(
                 "expected five fields (minute, hour, day of month, month, day of week), got {count}; {advice}"
             ))
         }
     }
+}
+
+/// Describes the first field that is invalid by itself. croner's errors do not name the field.
+fn invalid_field(parser: &CronParser, fields: &[&str]) -> Option<String> {
+    fields.iter().zip(FIELDS).enumerate().find_map(|(at, (field, (name, values)))| {
+        let mut alone = ["*"; FIELDS.len()];
+        alone[at] = field;
+        let is_invalid = parser.parse(&alone.join(" ")).is_err();
+        is_invalid.then(|| format!("invalid {name} {field:?}; expected {values}"))
+    })
 }
 
 fn explain(error: CronError) -> String {
@@ -106,10 +143,7 @@ fn explain(error: CronError) -> String {
         }
         CronError::InvalidPattern(cause)
         | CronError::IllegalCharacters(cause)
-        | CronError::ComponentError(cause) => format!(
-            "{}; the fields are minute (0-59), hour (0-23), day of month (1-31), month (1-12) and day of week (0-7)",
-            cause.trim_start_matches("CronPattern contains ").trim_end_matches('.')
-        ),
+        | CronError::ComponentError(cause) => cause,
         CronError::EmptyPattern => QUOTING.to_owned(),
     }
 }

@@ -105,6 +105,7 @@ fn schedules_are_accepted_as_people_type_them() {
         ("0 2 L * *", "2026-12-31T02:00:00+00:00"),
         ("0 2 1 * thu", "2027-01-07T02:00:00+00:00"),
         ("0 2 29 2 *", "2024-02-29T02:00:00+00:00"),
+        ("CRON_TZ=\"Europe/Berlin\" 0 2 * * *", "2027-01-09T02:00:00+01:00"),
         ("CRON_TZ=asia/kolkata  0 2 * * *", "2027-01-09T02:00:00+05:30"),
     ] {
         assert_eq!(scheduled(schedule, trigger), expected, "{schedule}");
@@ -120,12 +121,19 @@ fn an_invalid_schedule_gets_an_error_that_names_the_cause() {
         ("@reboot", "@reboot has no scheduled time"),
         ("@every 5m", "@hourly"),
         ("0 0 2 * * *", "got 6; omit the seconds"),
-        ("H 2 * * *", "'H'"),
-        ("0~30 2 * * *", "'~'"),
-        ("0 24 * * *", "hour (0-23)"),
+        ("30 6 * *", "got 4; write * for each field"),
+        ("0 2 * * 1, 2", "spaces after the commas"),
+        ("‘0", "curly quotes"),
+        ("H 2 * * *", "invalid minute \"H\""),
+        ("0~30 2 * * *", "invalid minute \"0~30\""),
+        ("6 30 * * *", "invalid hour \"30\"; expected 0-23"),
+        ("0 2 * * Monday-Friday", "expected 0-7 or sun-sat"),
         ("0 2 30 2 *", "no date matches"),
         ("CRON_TZ=Berlin 0 2 * * *", "unknown time zone \"Berlin\""),
         ("TZ=Europe/Berlin 0 2 * * *", "CRON_TZ="),
+        ("CRON_TZ = Europe/Berlin 0 2 * * *", "time zone first"),
+        ("Europe/Berlin 0 2 * * *", "time zone first"),
+        ("0 2 * * * UTC", "time zone first"),
     ] {
         let error = run_at(schedule, time("2027-01-09T12:34")).expect_err(schedule);
         assert!(error.contains(cause), "{schedule}: {error}");
