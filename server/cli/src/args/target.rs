@@ -14,12 +14,8 @@ use raftlock::{Client, ClientBuilder};
 use raftlock_server::auth::TOKEN_PREFIX;
 use raftlock_server::host;
 
-use crate::args::env::GENERATED_OWNER;
+use crate::args::env::{AUTH_TOKEN, GENERATED_OWNER};
 use crate::output::failure::Failure;
-
-/// The variable that contains an auth token. It has no flag, because other users could see the
-/// value in the process list.
-pub const AUTH_TOKEN: &str = "RAFTLOCK_AUTH_TOKEN";
 
 /// The servers to connect to, and the caller's identity.
 #[derive(Clone, Debug, clap::Args)]
