@@ -85,8 +85,9 @@ impl Host {
 fn the_crontab_lines_run_their_job_once() {
     for (text, time) in [("PATH=", "2027-01-11T02:00:00"), ("CRON_TZ=", "T02:00:00+01:00")] {
         let host = Host::with(&[("report.sh", "echo $RAFTLOCK_SCHEDULED_TIME")]);
-        let (_, line) = recipe(text).split_once("* * * ").expect("a crontab line");
+        let (_, line) = recipe(text).rsplit_once("* raftlock ").expect("a crontab line");
         assert!(!line.contains('%'), "cron would end the command there");
+        let line = &format!("raftlock {line}");
 
         let printed = host.run(line).exits(0).stdout;
         assert!(printed.contains(time), "{printed}");

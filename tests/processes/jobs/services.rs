@@ -204,12 +204,9 @@ fn stopping_an_example_unit_signals_the_command_once_and_frees_the_lock() {
     ] {
         let setting =
             |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
-        let flags: Vec<&str> = setting("ExecStart")
-            .expect("a command")
-            .split(' ')
-            .skip(1)
-            .take_while(|word| *word != "--")
-            .collect();
+        let words = setting("ExecStart").and_then(shlex::split).expect("a command");
+        let flags =
+            Vec::from_iter(words[1..].iter().map(String::as_str).take_while(|word| *word != "--"));
         let mut held = service(running(&server, &flags, COUNTS_SIGTERM));
         let command = held.process("child");
         let signals = || {
