@@ -250,15 +250,33 @@ fn without_a_terminal_sigtstp_reaches_the_service_and_stops_no_candidate() {
 
 #[test]
 fn without_a_terminal_a_leader_stops_if_sigtstp_stops_its_command() {
-    let server = Server::start();
-    let script = "echo $$ > child.new; mv child.new child; exec sleep 600";
-    let leader = service(running(&server, &["elect", "k"], script));
-    let processes = [leader.run.id(), leader.process("child")];
+    // A nested `run`, like many programs, handles SIGTSTP and then stops itself with SIGSTOP.
+    for handler in ["trap - TSTP", "trap 'kill -STOP $$' TSTP"] {
+        let server = Server::start();
+        let script = format!(
+            "{handler}; sleep 600 & echo $$ > child.new; mv child.new child; while :; do wait; done"
+        );
+        let leader = service(running(&server, &["elect", "k"], &script));
+        let processes = [leader.run.id(), leader.process("child")];
 
-    leader.run.signal(libc::SIGTSTP);
-    until("both are stopped", || processes.map(state) == [Some('T'); 2]);
-    leader.run.signal(libc::SIGCONT);
-    until("both run", || !processes.map(state).contains(&Some('T')));
+        leader.run.signal(libc::SIGTSTP);
+        until("both are stopped", || processes.map(state) == [Some('T'); 2]);
+        leader.run.signal(libc::SIGCONT);
+        until("both run", || !processes.map(state).contains(&Some('T')));
+    }
+}
+
+#[test]
+fn without_a_terminal_an_early_sigcont_resumes_the_command() {
+    let server = Server::start();
+    let script = "trap 'kill -CONT $(cat run)' TSTP; trap ': > resumed' CONT
+        echo $$ > child.new; mv child.new child; until [ -e resumed ]; do sleep 0.05; done";
+    let mut job = service(running(&server, &["run", "k"], script));
+    job.process("child");
+    fs::write(job.dir.path().join("run"), job.run.id().to_string()).expect("a file");
+
+    job.run.signal(libc::SIGTSTP);
+    assert_eq!(job.run.wait().code(), Some(0));
 }
 
 /// Under `once`, a service that stops gracefully would be marked done.

@@ -52,6 +52,8 @@ pub enum SignalRequest {
     /// SIGTSTP without a terminal: let the command decide whether to stop. Some services, such as
     /// Sidekiq, only stop taking new work.
     OfferSuspend,
+    /// SIGCONT without a terminal: withdraw that offer.
+    Resume,
     /// SIGWINCH under `elect`: pass it on to the command, if one is running.
     Resize,
     /// SIGTTIN or SIGTTOU: a process in this group was stopped for using the terminal.
@@ -88,13 +90,15 @@ impl Signals {
         Ok(signals)
     }
 
-    /// Also listens for SIGCHLD and a terminal's SIGTSTP, which matter once the command is running.
+    /// Also listens for SIGCHLD, and for SIGTSTP with a terminal or SIGCONT without one. They matter
+    /// once the command is running.
     pub fn add_job_control_signals(&mut self) -> Result<(), Failure> {
         self.add(libc::SIGCHLD, SignalRequest::CheckChild)?;
         if self.has_terminal {
-            self.add(libc::SIGTSTP, SignalRequest::Suspend)?;
+            self.add(libc::SIGTSTP, SignalRequest::Suspend)
+        } else {
+            self.add(libc::SIGCONT, SignalRequest::Resume)
         }
-        Ok(())
     }
 
     /// Also listens for the signal `number`.

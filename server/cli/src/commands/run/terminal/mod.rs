@@ -132,7 +132,8 @@ impl<'a> JobControl<'a> {
         self.resume();
     }
 
-    fn resume(&self) {
+    /// Continues the command, if its lease still allows it to run.
+    pub fn resume(&self) {
         if !(self.may_run)() {
             return;
         }
