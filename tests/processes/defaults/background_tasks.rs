@@ -9,7 +9,7 @@ use std::process::Command;
 use crate::support::cli::{Running, Server, finish};
 use crate::support::run::{Held, is_dead, kill};
 use crate::support::slow_fsync::compile_library;
-use crate::support::until_idle;
+use crate::support::{signal_process, until_idle};
 
 /// A job whose two background tasks finish when the files `go` and `a` exist. `timeout` moves the
 /// second one to its own process group.
@@ -133,6 +133,21 @@ fn a_hangup_or_a_reload_signal_leaves_the_tasks_running() {
     fs::write(dir.path().join("go"), "").unwrap();
     assert_eq!(job.wait().code(), Some(0));
     assert!(dir.path().join("b").exists() && is_done(&server));
+}
+
+/// As with `systemctl kill -s HUP`.
+#[test]
+fn a_task_that_a_reload_signal_to_all_processes_kills_is_not_marked_done() {
+    let server = Server::start();
+    let mut job = Held::start(shell(&server, "once job --keep=1h", LEFTOVERS));
+    job.run.line(|line| line.contains("until its background tasks exit").then_some(()));
+
+    job.run.signal(libc::SIGUSR1);
+    signal_process(job.process("task").cast_unsigned(), libc::SIGUSR1);
+
+    assert_eq!(job.run.wait().code(), Some(1));
+    assert!(job.run.rest().contains("killed a background task"));
+    assert!(!is_done(&server));
 }
 
 #[test]
