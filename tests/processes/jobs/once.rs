@@ -184,7 +184,7 @@ fn a_daily_job_is_marked_done_for_20_hours() {
         .run(["once", "x", "--every", "11s", "--", "true"])
         .exits(2)
         .complains(&["--every", "12s and 366d"]);
-    server.run(["once", "x", "--", "true"]).exits(2).complains(&["--cron"]);
+    server.run(["once", "x", "--", "true"]).exits(2).complains(&["--cron", "--every", "--keep"]);
 }
 
 #[test]
