@@ -26,7 +26,8 @@ def test_the_stub_grants_denies_and_loses() -> None:
         tokens: list[int] = []
         assert locker.once("k", lambda guard: tokens.append(guard.token), keep=60)
         assert tokens[0] > first.token and not stub.is_held("k")
-    assert [(event.kind, event.cause) for event in events] == [("acquired", ""), ("lost", "expired"), ("acquired", ""), ("released", "")]
+    kinds = [(event.kind, event.cause) for event in events]
+    assert kinds == [("acquired", ""), ("lost", "expired"), ("failed", ""), ("acquired", ""), ("released", "")]
 
 
 def test_the_stub_cancels_a_task_that_loses_its_lock() -> None:
