@@ -155,7 +155,7 @@ impl AdminService {
             }
         });
 
-        // The `raftlock health` of 0.3.0 matches this text.
+        // In 0.3.0, `raftlock health` matches this text.
         let deleted = disk.deleted_file.as_ref().map(|file| format!("{file} was deleted"));
         status.no_new_locks =
             self.bootstrap.pending_takeover().or(deleted).or(status.no_new_locks.take());

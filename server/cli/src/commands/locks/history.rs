@@ -69,12 +69,12 @@ pub struct Args {
     since: Option<i64>,
     /// Show only grants that were held at or before TIME. Accepts the same formats as --since.
     ///
-    /// TIME covers its last written unit, so 2026-01-31 includes that day, and 02:30 that minute.
+    /// TIME is as precise as you write it: 2026-01-31 includes that whole day, and 02:30 that minute.
     #[arg(long, value_name = "TIME", value_parser = timestamp::parse_end)]
     until: Option<i64>,
     /// Show only grants that were held at TIME. Accepts the same formats as --since.
     ///
-    /// TIME covers its last written unit: 02:13 is a minute, 02:13:00 a second, and 02:13:00.000
+    /// TIME is as precise as you write it: 02:13 is a minute, 02:13:00 a second, and 02:13:00.000
     /// a millisecond.
     #[arg(
         long,
