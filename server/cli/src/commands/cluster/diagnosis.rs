@@ -162,12 +162,13 @@ fn own_warnings(status: &StatusResponse) -> Vec<String> {
     // A server also reports a low disk if its files were deleted, which has its own finding.
     let has_lost_files = status.own_member().is_some_and(|member| member.disk_problem == "deleted");
     if status.disk_low && !has_lost_files {
-        warnings.push("the disk is nearly full".to_owned());
+        warnings.push("the disk is nearly full; free up space".to_owned());
     }
 
     // Without a leader, the cluster clock stops.
     if status.ready && matches!(&*status.cluster_clock, "slow" | "fast") {
-        warnings.push(format!("the cluster clock is running {}", status.cluster_clock));
+        let advice = "check the leader's clock and load";
+        warnings.push(format!("the cluster clock is running {}; {advice}", status.cluster_clock));
     }
 
     warnings.extend(status.reload_failures.iter().map(reloads::warning));

@@ -26,8 +26,8 @@ Examples:
 ///
 /// A disk that is stalled, corrupt or too slow causes only a warning, as long as its server can
 /// serve requests. So does a voter whose round trip to a quorum is much longer than that of another
-/// server in --endpoints. A server that is starved of CPU time, and an ACL, TLS or JWKS file that
-/// fails to load, also cause only a warning.
+/// server in --endpoints. A server that is starved of CPU time or low on disk space, a drifting
+/// cluster clock, and an ACL, TLS or JWKS file that fails to load also cause only a warning.
 ///
 /// For a readiness probe, set --endpoints to the server's own address only. Do not use this command
 /// as a liveness probe.
