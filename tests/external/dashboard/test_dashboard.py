@@ -322,7 +322,7 @@ def test_outages(reader: Reader) -> None:
         cluster.servers[killed].kill()
         reader.sees(f"{killed} is down", "#servers")
         reader.sees(" (leader)", "#servers")
-        reader.sees(f"Degraded: voter {killed} is down", "#health")
+        reader.sees(f"cannot tolerate another failure: voter {killed} is down", "#health")
         cluster.servers[killed].start()
         reader.sees("Healthy", "#health")
         frozen = cluster.leader()

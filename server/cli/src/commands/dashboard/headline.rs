@@ -20,22 +20,28 @@ pub fn of(statuses: &[ServerStatus]) -> Value {
         };
     };
 
+    let is_single = view.voters().count() == 1;
+    let degraded = match view.failures_tolerated() {
+        ..=0 if !is_single => "Degraded, and cannot tolerate another failure",
+        _ => "Degraded",
+    };
+
     let findings = diagnosis::diagnose(statuses);
     match findings.first().map(|worst| (worst.kind.severity(), &worst.text)) {
         Some((Severity::Critical, text)) => {
             return headline("critical", &format!("Critical: {text}"));
         }
         Some((Severity::Warning, text)) => {
-            return headline("warning", &format!("Degraded: {text}"));
+            return headline("warning", &format!("{degraded}: {text}"));
         }
         Some((Severity::Note, _)) | None => {}
     }
 
-    if view.voters().count() == 1 {
+    if is_single {
         return headline("ok", "Running as a single server");
     }
     match view.failures_tolerated() {
-        ..=0 => headline("warning", "Degraded: cannot tolerate another failure"),
+        ..=0 => headline("warning", degraded),
         1 => headline("ok", "Healthy: tolerates 1 server failure"),
         count => headline("ok", &format!("Healthy: tolerates {count} server failures")),
     }
@@ -51,7 +57,7 @@ mod tests {
     fn a_cluster_without_findings_is_described_by_its_size() {
         let text = |voters| of(&healthy(voters))["text"].clone();
         assert_eq!(text(1), "Running as a single server");
-        assert_eq!(text(2), "Degraded: cannot tolerate another failure");
+        assert_eq!(text(2), "Degraded, and cannot tolerate another failure");
         assert_eq!(text(3), "Healthy: tolerates 1 server failure");
         assert_eq!(text(5), "Healthy: tolerates 2 server failures");
     }
