@@ -2,8 +2,8 @@
 //! `docs/operations/disaster-recovery.md`.
 
 use crate::conformance::driver::Driver;
-use crate::support::Processes;
 use crate::support::cli::{finish, raftlock};
+use crate::support::{PATIENT, Processes};
 
 /// Follows the runbook. Only the survivor keeps its client address.
 async fn recover(old: &mut Processes, survivor: usize) -> Processes {
@@ -16,8 +16,9 @@ async fn recover(old: &mut Processes, survivor: usize) -> Processes {
     let listed = finish(raftlock(["list", "--stopped", data])).exits(0).stderr;
     let (_, flags) = listed.trim_end().rsplit_once("with: ").expect("suggested flags");
 
-    // No client knows these ports.
-    let mut new = Processes::of(3, &Vec::from_iter(flags.split(' ')));
+    // No client knows these ports. A client learns of the new cluster only while it has a leader.
+    let flags = Vec::from_iter(flags.split(' ').chain(PATIENT.iter().copied()));
+    let mut new = Processes::of(3, &flags);
     (0..3).for_each(|at| new.spawn(at));
     new.ready().await;
     finish(raftlock(["restore", &marks, "--endpoints", &new.endpoints()])).exits(0);
