@@ -39,7 +39,7 @@ impl Drop for Service {
     }
 }
 
-async fn until(database: &PgPool, condition: &str) {
+async fn until(database: &PgPool, condition: &'static str) {
     let is_true =
         async || sqlx::query_scalar::<_, bool>(condition).fetch_one(database).await.expect("read");
     raftlock_testing::wait::eventually(condition, async || is_true().await.then_some(())).await;
