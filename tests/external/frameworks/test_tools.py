@@ -92,23 +92,31 @@ def is_done(deployment: Deployment) -> bool:
     return any(holder["done"] for holder in deployment.holders("job"))
 
 
-@pytest.mark.parametrize("has_time_limit", [False, True], ids=["helper-exits", "sigterm"])
-def test_a_job_that_leaves_an_idle_helper_runs_once_on_three_hosts(deployment: Deployment, helper: Helper, has_time_limit: bool) -> None:
+def test_a_job_that_leaves_an_idle_helper_runs_once_on_three_hosts(deployment: Deployment, helper: Helper) -> None:
     script = f"{helper.start} && echo ran >> events"
     first = start(deployment, ONCE, script)
     wait_for_notice(first)
     others = [start(deployment, ONCE, script) for _ in range(2)]
     deployment.wait_for_waiters("job", 2)
 
-    if has_time_limit:
-        first.send_signal(signal.SIGTERM)
-    else:
-        run("sh", "-c", helper.stop)
+    run("sh", "-c", helper.stop)
 
-    assert first.wait() == int(has_time_limit)
+    assert [host.wait() for host in [first, *others]] == [0, 0, 0]
     assert "--leave-background" in first.output()
-    assert [host.wait() for host in others] == [0, 0]
     assert deployment.events() == ["ran"]
+
+
+def test_a_time_limit_during_the_wait_for_an_idle_helper_repeats_the_job_loudly(deployment: Deployment, helper: Helper) -> None:
+    first = start(deployment, ONCE, f"{helper.start} && echo ran >> events")
+    wait_for_notice(first)
+    second = start(deployment, ONCE, "echo again >> events")
+    deployment.wait_for_waiters("job", 1)
+
+    first.send_signal(signal.SIGTERM)
+
+    assert [first.wait(), second.wait()] == [1, 0]
+    assert "--leave-background" in first.output()
+    assert deployment.events() == ["ran", "again"]
 
 
 @COMMANDS
@@ -182,4 +190,4 @@ def test_as_the_first_process_of_a_container(deployment: Deployment, is_stopped:
 
     assert container.wait() == int(is_stopped)
     assert ("ends a" in deployment.events()) != is_stopped
-    assert is_done(deployment)
+    assert is_done(deployment) != is_stopped
