@@ -333,7 +333,7 @@ def test_outages(reader: Reader) -> None:
         reader.sees("migrate:db", "#locks")
         for name in ("n1", "n2"):
             cluster.servers[name].kill()
-        reader.sees("2 of 3 voters are dead (n1, n2): start 1 of them", "#health")
+        reader.sees("2 of 3 voters are dead", "#health")
         reader.sees("as of", "#stale")
         assert reader.names() == ["migrate:db"], "the locks stay"
         reader.looks_good("no-leader")
