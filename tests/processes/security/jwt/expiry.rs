@@ -14,7 +14,7 @@ use raftlock_proto::v1::watch_request::What;
 use raftlock_proto::v1::{LockRequest, SessionRequest, WatchRequest};
 use tonic::{Code, Status, Streaming};
 
-use super::{IssuerFiles, connect, get, lasting_token, verifications};
+use super::{IssuerFiles, connect, get, lasting_token, metric};
 
 /// Long enough to open a few calls on a slow machine.
 const LIFETIME_SECONDS: u64 = 6;
@@ -63,25 +63,17 @@ async fn streams_end_with_unavailable_and_their_connection_closes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_sdk_sends_no_expired_token_on_its_standby_connection() {
-    // The standby connection is the SDK's spare connection to a second server, which it switches to
-    // when its JWT expires. The servers should then verify one signature, that of the new JWT. If
-    // the SDK sent the expired JWT first, they would always verify two.
-    //
-    // A correct SDK occasionally causes two verifications as well: if the second server is slow,
-    // the SDK also sends the new JWT to the leader. So the test repeats the scenario until it
-    // counts only one.
-    let is_one = async || (verifications_of_a_reconnect().await == 1).then_some(());
-    eventually("only the new token is verified", is_one).await;
-}
-
-async fn verifications_of_a_reconnect() -> u64 {
     let key = SigningKey::p256();
     let files = IssuerFiles::new(ISSUER, &[&key]);
     let (cluster, token_file) = (files.start(3).await, files.path("token"));
     let (leader, exp) = (cluster.leader().await, unix_now() + LIFETIME_SECONDS);
-    replace_file(&token_file, &key.sign(&claims(ISSUER, exp)));
-    let endpoints =
-        [leader, (leader + 1) % 3].map(|at| cluster.servers[at].listen.clone()).join(",");
+    let expiring = key.sign(&claims(ISSUER, exp));
+    replace_file(&token_file, &expiring);
+
+    // The SDK keeps a spare connection to its second endpoint, and switches to it when its JWT
+    // expires.
+    let standby = (leader + 1) % 3;
+    let endpoints = [leader, standby].map(|at| cluster.servers[at].listen.clone()).join(",");
     let sdk = Client::builder()
         .endpoints(endpoints)
         .auth_token_file(&token_file)
@@ -89,17 +81,22 @@ async fn verifications_of_a_reconnect() -> u64 {
         .await
         .expect("it serves");
     let held = sdk.lock("job").await.expect("free");
-    sleep_until_unix(exp - 2).await;
-    replace_file(&token_file, &lasting_token(&key));
-    let before = verifications(&cluster).await;
 
-    eventually("the SDK reconnects", async || {
-        (verifications(&cluster).await > before).then_some(())
-    })
-    .await;
-    // Not a read, which would open its own connection, perhaps to the other server.
+    // A server verifies a valid JWT only once, so after this call it verifies only the old one.
+    let (address, lasting) = (&cluster.servers[standby].listen, lasting_token(&key));
+    get(&mut connect(address, &lasting).await, "job").await.expect("accepted");
+    let verified = async || metric(&cluster, standby, "raftlock_jwt_verifications_total").await;
+
+    sleep_until_unix(exp - 2).await;
+    replace_file(&token_file, &lasting);
+    let before = verified().await;
+
+    sleep_until_unix(exp + 1).await;
     held.extend(Duration::from_secs(60)).await.expect("it is still held");
-    verifications(&cluster).await - before
+    assert_eq!(verified().await, before);
+
+    get(&mut connect(address, &expiring).await, "job").await.expect_err("expired");
+    assert_eq!(verified().await, before + 1, "the count would have shown the old JWT");
 }
 
 #[tokio::test(flavor = "multi_thread")]
