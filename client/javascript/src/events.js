@@ -32,8 +32,11 @@ class Reporter {
 
   /** @param {() => LockEvent} create Called only if there is a listener. */
   emit(create) {
-    if (!this.#hasListener()) return;
-    this.#publish(create());
+    if (!this.#hook && !this.#logger && !events.hasSubscribers) return;
+    const event = withJSON(create());
+    if (this.#logger) this.#log(...describe(event));
+    events.publish(event);
+    this.notify("onEvent", this.#hook, event);
   }
 
   /**
@@ -44,13 +47,12 @@ class Reporter {
    * @param {number} waitTime
    */
   emitFailure(error, names, wait = 0, waitTime = 0) {
-    if (!this.#hasListener()) return;
-    this.#publish({
+    this.emit(() => ({
       type: "failed",
       names: /** @type {string[]} */ ([names].flat().filter((name) => typeof name === "string")),
       waitTime,
       failure: failureKind(error, wait),
-    });
+    }));
   }
 
   /**
@@ -86,18 +88,6 @@ class Reporter {
         this.#log("warn", `${name} failed: ${inspect(error)}`),
       );
     }
-  }
-
-  #hasListener() {
-    return Boolean(this.#hook || this.#logger) || events.hasSubscribers;
-  }
-
-  /** @param {LockEvent} event */
-  #publish(event) {
-    withJSON(event);
-    if (this.#logger) this.#log(...describe(event));
-    events.publish(event);
-    this.notify("onEvent", this.#hook, event);
   }
 
   /**
